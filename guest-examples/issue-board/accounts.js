@@ -4,13 +4,14 @@ import { promisify } from "node:util";
 
 import pg from "pg";
 
-export const db = new pg.Pool({ connectionString: process.env.DATABASE_URL });
+export const db = new pg.Pool({ connectionString: process.env.DATABASE_URL, connectionTimeoutMillis: 5_000 });
 db.on("error", console.error);
 
 const SESSION_DAYS = 7;
 
 const sha256 = (text) => createHash("sha256").update(text).digest("hex");
 const hashPassword = (password, salt) => promisify(scrypt)(password, salt, 32);
+const normalize = (email) => email.trim().toLowerCase();
 
 // A tenant's name has no capitals, and `org_2NNE` and `org_2nne` must not share one.
 const tenantOf = (id) => `t-${sha256(id).slice(0, 32)}`;
@@ -21,14 +22,14 @@ export async function createAccount(email, password) {
   const salt = randomBytes(16);
   const { rows } = await db.query(
     "INSERT INTO account VALUES ($1, $2, $3, $4, $5) ON CONFLICT (email) DO NOTHING RETURNING *",
-    [id, tenantOf(id), email, salt, await hashPassword(password, salt)],
+    [id, tenantOf(id), normalize(email), salt, await hashPassword(password, salt)],
   );
   return rows[0];
 }
 
 /** Returns the account that has this address and password, if there is one. */
 export async function authenticate(email, password) {
-  const [account] = (await db.query("SELECT * FROM account WHERE email = $1", [email])).rows;
+  const [account] = (await db.query("SELECT * FROM account WHERE email = $1", [normalize(email)])).rows;
   if (!account) return undefined;
   const hash = await hashPassword(password, account.password_salt);
   return timingSafeEqual(hash, account.password_hash) ? account : undefined;

@@ -23,12 +23,13 @@ CREATE TABLE notice (
 -- Only the pack writes here. The reference keeps a sync that is under way from outliving its account.
 CREATE TABLE issue (
     tenant     text NOT NULL REFERENCES account (tenant) ON DELETE CASCADE,
+    connection text NOT NULL,
     id         bigint NOT NULL,
     repository text NOT NULL,
     number     integer NOT NULL,
     title      text NOT NULL,
     state      text NOT NULL,
-    PRIMARY KEY (tenant, id)
+    PRIMARY KEY (tenant, connection, id)
 );
 
 GRANT SELECT, INSERT, UPDATE, DELETE ON issue TO forebay;

@@ -1,6 +1,4 @@
 // The web application. It keeps no copy of connections or runs, and asks Forebay whenever it shows them.
-import { EventEmitter, on } from "node:events";
-
 import express from "express";
 import { ApiError, Forebay, VerificationError, hasEnded } from "forebay-sdk/client";
 
@@ -17,9 +15,6 @@ const forebay = new Forebay({
   notificationSecret: process.env.NOTIFICATION_SECRET,
 });
 
-// Emits a tenant's name when its pages are out of date. Several processes would use PostgreSQL's NOTIFY instead.
-const changes = new EventEmitter().setMaxListeners(0);
-
 const app = express();
 
 // Notifications from Forebay
@@ -28,7 +23,6 @@ app.post("/notifications", express.raw({ type: "*/*" }), async (request, respons
   const notification = await forebay.notifications.verify(request.headers, request.body ?? "");
   const account = await accounts.findByTenant(notification.data.tenant);
   if (account) await handle(account, notification);
-  changes.emit(notification.data.tenant);
   response.sendStatus(204);
 });
 
@@ -40,19 +34,20 @@ async function handle(account, { id, type, timestamp, data }) {
       id, account.id, text, timestamp,
     ]);
 
-  // Any run can fail or get stuck, including one that the pack has started by itself.
+  // Any run can fail or get stuck. If a job's child fails, so does the job, and one notice is enough.
   const title = views.TITLES[data.flow] ?? "A background job";
-  if (type === "forebay.run.failed") await tell(`${title} has failed.`);
+  const isJob = data.run_id === data.root_run_id;
+  if (type === "forebay.run.failed" && isJob && data.cause !== "account_changed") await tell(`${title} has failed.`);
   if (type === "forebay.run.stuck") await tell(`${title} is delayed.`);
-  if (type === "forebay.connection.rejected" && (await statusOf(tenant)) === "rejected") {
-    await tell("Gitea has rejected your token. Please reconnect.");
+
+  const connection = await forebay.connections.get(tenant, "gitea");
+  if (type === "forebay.connection.rejected" && connection?.status === "rejected") {
+    await tell("Gitea has rejected your token. Please replace it.");
   }
-  if (type === "forebay.connection.ready" && (await statusOf(tenant)) === "ready") {
-    await forebay.runs.start(tenant, { pack, flow: "sync", idempotency_key: id });
+  if (type === "forebay.connection.ready" && connection?.status === "ready") {
+    await forebay.runs.start(tenant, { pack, flow: "sync", connection: connection.id, idempotency_key: id });
   }
 }
-
-const statusOf = async (tenant) => (await forebay.connections.get(tenant, "gitea"))?.status;
 
 // Signing up and in
 
@@ -102,26 +97,45 @@ app.post("/connect", async (request, response) => {
     await forebay.connections.submit(account.tenant, "gitea", { token: field(request, "token") });
   } catch (error) {
     if (!(error instanceof ApiError && [409, 422].includes(error.status))) throw error;
-    const problem = error.status === 422 ? "Gitea has refused that token." : "We cannot use that token.";
-    return response.status(error.status).send(views.board(account, problem));
+    const reason = error.status === 422 ? "key_rejected" : error.message.match(/\((\w+)\)/)?.[1];
+    return response.status(error.status).send(views.board(account, views.refusal(reason)));
   }
   response.redirect(303, "/");
 });
 
+app.get("/disconnect", ({ account }, response) => response.send(views.confirmDisconnect(account)));
+
+app.post("/disconnect", async ({ account: { tenant } }, response) => {
+  // A job would otherwise wait, and go on whenever its account is connected again.
+  for await (const run of forebay.runs.list(tenant, { pack, flow: "close" })) {
+    if (hasEnded(run)) continue;
+    await forebay.runs.cancel(run.id).catch((error) => {
+      if (error.code !== "already_ended") throw error;
+    });
+  }
+  await forebay.connections.delete(tenant, "gitea");
+  response.redirect(303, "/");
+});
+
 app.post("/close", async (request, response) => {
-  const { tenant } = request.account;
+  const { account } = request;
+  const { tenant } = account;
   const repository = field(request, "repository");
-  const sql = "SELECT number FROM issue WHERE tenant = $1 AND repository = $2 AND state = 'open' ORDER BY number";
-  const numbers = (await db.query(sql, [tenant, repository])).rows.map((row) => row.number);
-  await forebay.runs.start(tenant, { pack, flow: "close", input: { repository, numbers } });
+  // The name becomes part of a URL, and may come from a page that shows an earlier connection.
+  const connection = (await forebay.connections.get(tenant, "gitea"))?.id;
+  const sql = "SELECT FROM issue WHERE tenant = $1 AND connection = $2 AND repository = $3 LIMIT 1";
+  const { rowCount } = await db.query(sql, [tenant, connection, repository]);
+  if (rowCount === 0) return response.status(404).send(views.board(account, "That repository is not on your board."));
+  await forebay.runs.start(tenant, { pack, flow: "close", connection, input: { repository } });
   response.redirect(303, "/");
 });
 
 app.post("/sign-out", async (request, response) => {
   await accounts.endSession(request);
-  changes.emit(request.account.tenant);
   response.redirect(303, "/");
 });
+
+app.get("/delete", ({ account }, response) => response.send(views.confirmDelete(account)));
 
 app.post("/delete", async ({ account }, response) => {
   // In this order, a failure leaves an account whose user can try again.
@@ -130,57 +144,26 @@ app.post("/delete", async ({ account }, response) => {
   response.redirect(303, "/");
 });
 
-// The live page: server-sent events with its parts, at once and after each change.
-
-app.get("/events", async (request, response) => {
-  const { account } = request;
-  const closed = new AbortController();
-  const { signal } = closed;
-  response.type("text/event-stream").on("close", () => closed.abort());
-  // Once it has the headers, the browser opens another stream by itself after any error.
-  response.flushHeaders();
-
-  const watched = new Set();
-  async function watch(id) {
-    watched.add(id);
-    for await (const _ of forebay.runs.watch(id, { signal })) changes.emit(account.tenant);
-    watched.delete(id);
-  }
-
-  const updates = on(changes, account.tenant, { signal });
-  changes.emit(account.tenant);
-  for await (const _ of updates) {
-    if (!(await accounts.findBySession(request))) break;
-    const state = await load(account);
-    response.write(`data: ${JSON.stringify(views.parts(state))}\n\n`);
-    for (const run of state.runs) {
-      if (!hasEnded(run) && !watched.has(run.id)) watch(run.id).catch(() => response.destroy());
-    }
-  }
-  response.end();
-});
-
-async function load({ id, tenant }) {
+// An open board polls this. It so sees what causes no notification, such as a scheduled sync, and outlasts an outage.
+app.get("/parts", async ({ account: { id, tenant } }, response) => {
   const connection = await forebay.connections.get(tenant, "gitea");
-  const runs = [];
-  for await (const run of forebay.runs.list(tenant, { pack, limit: 5 })) runs.push(run);
+  const filter = { pack, connection: connection?.id, limit: 5 };
+  const runs = connection?.id ? await Array.fromAsync(forebay.runs.list(tenant, filter)) : [];
 
-  const select = async (sql, value) => (await db.query(sql, [value])).rows;
+  const select = async (sql, ...values) => (await db.query(sql, values)).rows;
   const notices = await select("SELECT * FROM notice WHERE account_id = $1 ORDER BY created_at DESC LIMIT 5", id);
-  const issues = await select("SELECT * FROM issue WHERE tenant = $1 ORDER BY id DESC LIMIT 10", tenant);
-  const repositories = await select(
-    `SELECT repository AS name, count(*)::int AS total, count(*) FILTER (WHERE state = 'open')::int AS open
-    FROM issue WHERE tenant = $1 GROUP BY 1 ORDER BY 1`,
-    tenant,
-  );
-  return { connection, runs, notices, issues, repositories };
-}
+  const own = (columns, rest) =>
+    select(`SELECT ${columns} FROM issue WHERE tenant = $1 AND connection = $2 ${rest}`, tenant, connection?.id);
+  const issues = await own("*", "ORDER BY id DESC LIMIT 10");
+  const counts = "count(*)::int AS total, count(*) FILTER (WHERE state = 'open')::int AS open";
+  const repositories = await own(`repository, ${counts}`, "GROUP BY 1 ORDER BY 1");
+  response.json(views.parts({ connection, runs, notices, issues, repositories }));
+});
 
 app.use((error, _request, response, _next) => {
   if (error instanceof VerificationError) return response.sendStatus(401);
-  if (error.name !== "AbortError") console.error(error);
-  if (response.headersSent) response.destroy();
-  else response.sendStatus(500);
+  console.error(error);
+  response.status(500).send(views.failure());
 });
 
 app.listen(PORT, "127.0.0.1");

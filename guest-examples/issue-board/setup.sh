@@ -7,7 +7,7 @@ printf %s "$DB_PASSWORD" | forebay credential set db --shared basic username=for
 # What a customer enters, how it is sent, and a request that tests it and names their account.
 forebay app set gitea form title=Gitea 'fields=[{"name":"token"}]' \
   credential.type=bearer 'credential.token={token}' \
-  check="$GITEA_API/user" 'account={/login}'
+  check="$GITEA_API/user" 'account={/id}' 'label={/login}'
 
 forebay pack build pack --output issue-board.fpk
 forebay pack install issue-board.fpk --activate

@@ -16,9 +16,20 @@ export const TITLES = { sync: "Syncing issues", close: "Closing issues" };
 
 /** What users read after a failure. The run's `error.message` is written for developers. */
 const ADVICE = {
-  sync: "We will try again within an hour.",
-  close: "Check that the repository and its issues still exist.",
+  sync: "Replace your token if it lacks write:issue. Otherwise, we will try again within an hour.",
+  close: "Replace your token if it lacks write:issue. Then try again.",
 };
+
+const REFUSALS = {
+  key_rejected: "Gitea has refused that token. Check that it is complete, and has read:user and write:issue.",
+  check_failed: "Gitea is not answering, so we could not check the token. Try again in a few minutes.",
+  too_many_attempts: "You have tried too many tokens. Try again in ten minutes.",
+  account_taken: "That Gitea account is connected to another board. Disconnect it there first.",
+  account_mismatch: "That token belongs to another Gitea account. To change accounts, disconnect first.",
+};
+
+/** Says why Forebay has not kept a token, and what to do. */
+export const refusal = (reason) => REFUSALS[reason] ?? "We could not store the token. Try again in a minute.";
 
 const page = (menu, error, content) => String(html`<!doctype html>
   <html lang="en">
@@ -29,25 +40,41 @@ const page = (menu, error, content) => String(html`<!doctype html>
   ${error && html`<p class="alert" role="alert">${error}</p>`}
   <main>${content}</main>`);
 
+export const failure = () => page(null, "Something has gone wrong on our side. Try again in a minute.", html`
+  <a href="/">Back to the board</a>`);
+
+// Enter presses a form's first button.
 export const welcome = (error) => page(null, error, html`
   <section class="narrow">
     <h2>Your Gitea issues in one place</h2>
-    <form method="post" action="/sign-up">
-      <label>Email <input name="email" type="email" required></label>
+    <form method="post" action="/sign-in">
+      <label>Email <input name="email" type="email" autocomplete="username" required></label>
       <label>Password <input name="password" type="password" minlength="8" required></label>
-      <button class="primary">Sign up</button>
-      <button formaction="/sign-in">Sign in</button>
+      <button class="primary">Sign in</button>
+      <button formaction="/sign-up">Sign up</button>
     </form>
   </section>`);
 
 const menu = (account) => html`
   <span class="muted">${account.email}</span>
   <form method="post" action="/sign-out"><button>Sign out</button></form>
-  <button popovertarget="delete">Delete account…</button>
-  <section id="delete" popover>
-    <p>This deletes your account, your token and our copy of your issues.</p>
-    <form method="post" action="/delete"><button class="danger">Delete everything</button></form>
-  </section>`;
+  <form action="/delete"><button>Delete account…</button></form>`;
+
+// Because of the checkbox, a double tap cannot confirm, wherever the button is.
+const confirmation = (action, title, text) => (account) => page(menu(account), null, html`
+  <section class="narrow">
+    <h2>${title}</h2>
+    <p>${text} Your issues in Gitea stay as they are.</p>
+    <form method="post" action="${action}">
+      <label class="check"><input name="sure" type="checkbox" required> I am sure</label>
+      <button class="danger">${title}</button> <a href="/">Cancel</a>
+    </form>
+  </section>`);
+
+export const confirmDelete = confirmation("/delete", "Delete everything",
+  "This deletes your account, your token and our copy of your issues.");
+export const confirmDisconnect = confirmation("/disconnect", "Disconnect Gitea",
+  "This stops your jobs, and deletes your token and our copy of your issues.");
 
 export const board = (account, error) => page(menu(account), error, html`
   <div>
@@ -59,6 +86,7 @@ export const board = (account, error) => page(menu(account), error, html`
     <section><h2>Repositories</h2><div id="repositories"></div></section>
     <section><h2>Latest issues</h2><div id="issues"></div></section>
   </div>
+  <p id="stale" class="alert" role="status" hidden>This page is out of date. We keep trying to update it.</p>
   <script type="module" src="/live.js"></script>`);
 
 /** Returns the contents of the board's elements, by their IDs. */
@@ -78,34 +106,43 @@ function list(items, show) {
 const showTime = (time) => html`<small>${new Date(time).toISOString().slice(11, 16)} UTC</small>`;
 
 function showConnection(connection) {
-  if (connection?.status === "ready") return html`<p class="ready">Connected as ${connection.account}.</p>`;
-  const isRejected = connection?.status === "rejected";
+  const status = connection?.status;
+  if (status === "disconnecting") return html`<p>Disconnecting…</p>`;
   return html`
-    ${isRejected && html`<p class="rejected">Your token no longer works. Your jobs wait for a new one.</p>`}
+    ${status === "ready" && html`<p class="ready">Connected as ${connection.label}.</p>`}
+    ${status === "rejected" && html`<p class="rejected">Your token no longer works. Your jobs wait for a new one.</p>`}
     <p>Create a token in Gitea under Settings, Applications, with read:user and write:issue.</p>
     <form class="inline" method="post" action="/connect">
       <label>Access token <input name="token" type="password" autocomplete="off" required></label>
-      <button class="primary">${isRejected ? "Reconnect" : "Connect"}</button>
-    </form>`;
+      <button class="${status !== "ready" && "primary"}">${connection ? "Replace" : "Connect"}</button>
+    </form>
+    ${connection && html`<form class="inline" action="/disconnect"><button>Disconnect…</button></form>`}`;
 }
 
-function showRun({ flow, status, progress, waiting, result, error, created_at, finished_at }) {
+function showRun({ flow, status, progress, waiting, result, created_at, finished_at }) {
   const { records: done, total } = progress ?? {};
-  const isBlocked = ["connection_rejected", "connection_missing"].includes(waiting?.reason);
+  const needsToken = waiting?.reason === "connection_rejected";
+  const outcome = result?.left > 0 || result?.complete === false ? "incomplete" : status;
   return html`
     <span>${TITLES[flow]} ${showTime(created_at)}</span>
-    ${!finished_at && html`<span>${isBlocked ? "waiting for you to reconnect" : "in progress"}</span>`}
+    ${!finished_at && html`<span>${needsToken ? "waiting for a new token" : "in progress"}</span>`}
     ${!finished_at && total > 0 && html`
       <small>${done} of ${total}</small><progress value="${done}" max="${total}"></progress>`}
-    ${result && html`<small>${result.closed ?? result.saved} issues</small>`}
-    ${finished_at && html`<span class="${status}">${status}</span>`}
-    ${error && html`<small class="detail">${ADVICE[flow]}</small>`}`;
+    ${finished_at && html`<span class="${outcome}">${outcome}</span>`}
+    ${result && html`<small class="detail">${flow === "close" ? showClosed(result) : showSynced(result)}</small>`}
+    ${status === "failed" && html`<small class="detail">${ADVICE[flow]}</small>`}`;
 }
 
-const showRepository = ({ name, open, total }) => html`
-  <span>${name} <small>${open} of ${total} open</small></span>
+const showSynced = ({ saved }) => `${saved} synced.`;
+
+const showClosed = ({ repository, closed, left, blocked }) => html`
+  ${closed} closed in ${repository}.
+  ${left > 0 && `${left} blocked and still open: #${blocked.join(", #")}${left > blocked.length ? " and more" : ""}.`}`;
+
+const showRepository = ({ repository, open, total }) => html`
+  <span>${repository} <small>${open} of ${total} open</small></span>
   <form method="post" action="/close">
-    <button name="repository" value="${name}" ${open === 0 && "disabled"}>Close all</button>
+    <button name="repository" value="${repository}" ${open === 0 && "disabled"}>Close all</button>
   </form>`;
 
 const showIssue = ({ title, repository, number, state }) => html`

@@ -1,17 +1,19 @@
-// A temporary Gitea, in which the user `ada` has some issues.
+// A temporary Gitea, in which `ada` and `bob` have opened issues in each other's repositories.
 import { mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 
 import { answers, directory, run, serve } from "./services.js";
 
 const FAULTS = ["is slow", "has a typo", "lacks a title", "breaks on phones", "needs a test"];
+const USERS = ["ada", "bob"];
 const REPOSITORIES = {
-  website: ["The home page", "The blog", "The shop", "The search", "The <footer>"],
-  handbook: ["The index", "The glossary"],
-  prototype: ["The demo"],
+  "ada/website": ["The home page", "The blog", "The shop", "The search", "The <footer>"],
+  "ada/handbook": ["The index", "The glossary"],
+  "ada/prototype": ["The demo"],
+  "bob/game": ["The menu"],
 };
 
-/** Starts the server, and returns an access token of `ada`. */
+/** Starts the server, and returns an access token of each user. Both have `password`. */
 export async function startGitea(port, password) {
   const home = join(directory, "gitea");
   mkdirSync(home, { mode: 0o700 });
@@ -33,23 +35,29 @@ ENABLED = false
   const args = (command) => ["--work-path", home, "--config", join(home, "app.ini"), ...command.split(" ")];
   const env = { ...process.env, HOME: home };
   await run("gitea", args("migrate"), { env });
-  const user = `--username ada --password ${password} --email ada@example.com --must-change-password=false`;
-  await run("gitea", args(`admin user create ${user}`), { env });
+  for (const name of USERS) {
+    const user = `--username ${name} --password ${password} --email ${name}@example.com --must-change-password=false`;
+    await run("gitea", args(`admin user create ${user}`), { env });
+  }
   const check = answers(`http://127.0.0.1:${port}/api/healthz`);
-  await serve("gitea", "gitea", args("web"), { env, check, signal: "SIGKILL" });
+  await serve("gitea", "gitea", [...args("web --pid"), join(home, "pid")], { env, check, signal: "SIGKILL" });
 
-  async function post(path, body) {
-    const headers = { authorization: `Basic ${btoa(`ada:${password}`)}`, "content-type": "application/json" };
+  async function post(user, path, body) {
+    const headers = { authorization: `Basic ${btoa(`${user}:${password}`)}`, "content-type": "application/json" };
     const url = `http://127.0.0.1:${port}/api/v1${path}`;
     const response = await fetch(url, { method: "POST", headers, body: JSON.stringify(body) });
     if (!response.ok) throw new Error(`${url}: ${await response.text()}`);
     return response.json();
   }
-  for (const [name, parts] of Object.entries(REPOSITORIES)) {
-    await post("/user/repos", { name });
-    for (const title of FAULTS.flatMap((fault) => parts.map((part) => `${part} ${fault}`))) {
-      await post(`/repos/ada/${name}/issues`, { title });
+  for (const [repository, parts] of Object.entries(REPOSITORIES)) {
+    const [owner, name] = repository.split("/");
+    await post(owner, "/user/repos", { name });
+    const titles = FAULTS.flatMap((fault) => parts.map((part) => `${part} ${fault}`));
+    for (const [index, title] of titles.entries()) {
+      await post(USERS[index % 2], `/repos/${repository}/issues`, { title });
     }
   }
-  return (await post("/users/ada/tokens", { name: "issue-board", scopes: ["read:user", "write:issue"] })).sha1;
+  const token = { name: "issue-board", scopes: ["read:user", "write:issue"] };
+  const createToken = async (user) => (await post(user, `/users/${user}/tokens`, token)).sha1;
+  return { ada: await createToken("ada"), bob: await createToken("bob") };
 }

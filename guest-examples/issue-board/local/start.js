@@ -18,7 +18,7 @@ async function start() {
   const notificationSecret = process.env.NOTIFICATION_SECRET ?? `whsec_${randomBytes(24).toString("base64")}`;
 
   console.log("Starting PostgreSQL and Gitea");
-  const [databaseUrl, giteaToken] = await Promise.all([startPostgres(postgres, password), startGitea(gitea, password)]);
+  const [databaseUrl, tokens] = await Promise.all([startPostgres(postgres, password), startGitea(gitea, password)]);
 
   console.log("Starting Forebay, and building the pack");
   const data = join(directory, "forebay");
@@ -54,10 +54,11 @@ async function start() {
 
   console.log(`
 Application:    ${url(app)}
-Token to paste: ${giteaToken}
+Ada's token:    ${tokens.ada}
+Bob's token:    ${tokens.bob}
 
 Gitea:          ${url(gitea)}
-Ada's password: ${password}
+Their password: ${password}
 Console:        ${url(admin)}/console/
 Admin token:    ${adminToken}
 Database:       ${databaseUrl}

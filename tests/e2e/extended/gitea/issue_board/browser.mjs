@@ -10,6 +10,11 @@ const WAIT_MS_MAX = 90_000;
 const ARGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--remote-debugging-pipe"];
 /** Keeps Chromium's own services and the pages from reaching other machines. */
 const ONLY_LOOPBACK = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.*";
+/** The key of WebDriver's references to elements. */
+const ELEMENT = "element-6066-11e4-a52e-4f735466cecf";
+
+/** The Enter key, in the text of `fill`. */
+export const ENTER = "\uE007";
 
 /** Repeats `attempt` until it no longer throws, and returns its result. */
 export async function eventually(attempt) {
@@ -42,17 +47,34 @@ export async function startBrowser() {
   }
   const options = { "goog:chromeOptions": { args: [...ARGS, ONLY_LOOPBACK, "--window-size=1200,1000"] } };
   base += `/${(await call("POST", "", { capabilities: { alwaysMatch: options } })).sessionId}`;
-  const find = async (xpath) => Object.values(await call("POST", "/element", { using: "xpath", value: xpath }))[0];
+  const find = async (xpath) => (await call("POST", "/element", { using: "xpath", value: xpath }))[ELEMENT];
+  const findControl = (label, within = "") =>
+    find(`${within}//*[self::button or self::a or self::label][normalize-space()='${label}']`);
 
   return {
     open: (url) => call("POST", "/url", { url }),
     run: (script) => call("POST", "/execute/sync", { script, args: [] }),
     cookie: (name) => call("GET", `/cookie/${name}`),
-    /** Clicks a button, within the element at the XPath `within`. */
+    /** Clicks a button, a link or a label, within the element at the XPath `within`. */
     click: (label, within = "") =>
-      eventually(async () => call("POST", `/element/${await find(`${within}//button[.='${label}']`)}/click`, {})),
+      eventually(async () => call("POST", `/element/${await findControl(label, within)}/click`, {})),
+    /** Taps twice at the place of a button, whatever is there the second time. */
+    async tapTwice(label) {
+      const element = await eventually(() => findControl(label));
+      const script = "arguments[0].scrollIntoView({ block: 'nearest' }); return arguments[0].getBoundingClientRect()";
+      const box = await call("POST", "/execute/sync", { script, args: [{ [ELEMENT]: element }] });
+      const move = { type: "pointerMove", x: Math.round(box.x + box.width / 2), y: Math.round(box.y + box.height / 2) };
+      const tap = [move, { type: "pointerDown", button: 0 }, { type: "pointerUp", button: 0 }];
+      const actions = [...tap, { type: "pause", duration: 500 }, ...tap, { type: "pause", duration: 500 }];
+      await call("POST", "/actions", { actions: [{ type: "pointer", id: "pointer", actions }] });
+    },
     fill: (name, text) =>
       eventually(async () => call("POST", `/element/${await find(`//input[@name='${name}']`)}/value`, { text })),
+    /** Sets the size of the page. A window cannot be as narrow as a phone. */
+    resize(width, height) {
+      const params = { width, height, deviceScaleFactor: 1, mobile: false };
+      return call("POST", "/goog/cdp/execute", { cmd: "Emulation.setDeviceMetricsOverride", params });
+    },
     async screenshot(name) {
       const directory = process.env.BROWSER_SCREENSHOTS;
       if (directory) writeFileSync(join(directory, `${name}.png`), await call("GET", "/screenshot"), "base64");

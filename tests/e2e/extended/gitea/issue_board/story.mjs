@@ -10,9 +10,10 @@ import { createRequire } from "node:module";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 
-import { eventually, startBrowser } from "./browser.mjs";
+import { ENTER, eventually, startBrowser } from "./browser.mjs";
 
 const EXAMPLE = join(import.meta.dirname, "../../../../../guest-examples/issue-board");
+const YEAR = 365 * 86_400;
 const pg = createRequire(join(EXAMPLE, "server.js"))("pg");
 
 const signingKey = randomBytes(24);
@@ -33,10 +34,14 @@ const db = new pg.Client(printed.Database);
 const column = async (sql) => (await db.query({ text: sql, rowMode: "array" })).rows.flat();
 const readLog = (name) => readFileSync(join(printed.Logs, `${name}.log`), "utf8");
 let browser;
+let tenant;
 try {
   await db.connect();
   browser = await startBrowser();
-  await story();
+  for (const chapter of [connect, close, replaceToken, notifications, otherUsers, changeAccount, outage, leave]) {
+    console.log(chapter.name);
+    await chapter();
+  }
 } catch (error) {
   await browser?.screenshot("issue-board-failure");
   console.error(readLog("application"), readLog("forebay").slice(-6000));
@@ -52,105 +57,227 @@ await assert.rejects(new pg.Client(printed.Database).connect(), { code: "ECONNRE
 assert.ok(!existsSync(printed.Logs));
 console.log("Ctrl-C has stopped everything");
 
-async function story() {
+async function connect() {
   const tokens = await (await admin("tokens")).json();
   assert.deepEqual(tokens.items.map(({ roles }) => roles), [["application"]]);
 
-  console.log("sign up, and connect");
   await signUp("ada@example.com");
-  const [tenant] = await column("SELECT tenant FROM account");
+  [tenant] = await column("SELECT tenant FROM account");
   // The story counts the syncs, and the hourly tick could add one at any time. An operator's pause would also stop
   // those that the application starts.
-  const yearly = { name: "sync", every_seconds: 365 * 86_400 };
-  const changed = await admin(`packs/issue-board/schedules/${tenant}`, "PATCH", yearly);
-  assert.ok(changed.ok, await changed.text());
-  await browser.fill("token", "a-wrong-token");
-  await browser.click("Connect");
+  await syncEvery(YEAR);
+  await enterToken("a-wrong-token", "Connect");
   await shows("[role=alert]", /refused that token/);
+  await enterToken(await createToken("no-user", ["write:issue"]), "Connect");
+  await shows("[role=alert]", /refused that token.* read:user/);
+
+  const pid = Number(readFileSync(join(printed.Logs, "gitea/pid"), "utf8"));
+  process.kill(pid, "SIGSTOP");
+  await enterToken(printed["Ada's token"], "Connect");
+  await shows("[role=alert]", /Gitea is not answering.* Try again/);
+  process.kill(pid, "SIGCONT");
+
+  // This token passes the check, but cannot list issues.
+  await enterToken(await createToken("no-issues", ["read:user"]), "Connect");
+  await shows("#connection", /Connected as ada/);
+  await shows("#runs", /^Syncing issues \S+ UTC failed Replace your token/);
+  await shows("#notices", /^Syncing issues has failed/);
+
   // An uncommitted row stops the sync in the middle, however fast the machine is.
   await db.query("BEGIN");
-  await db.query("INSERT INTO issue VALUES ($1, 20, '', 0, '', '')", [tenant]);
-  await browser.fill("token", printed["Token to paste"]);
-  await browser.click("Connect");
-  await shows("#connection", /Connected as ada/);
-
-  console.log("watch the sync");
-  await shows("#runs", /^Syncing issues .* in progress [12]0 of 40$/);
+  await db.query("INSERT INTO issue VALUES ($1, 'gitea.1', 20, '', 0, '', '')", [tenant]);
+  await enterToken(await createToken("read-only", ["read:user", "read:issue"]), "Replace");
+  await shows("#runs", /^Syncing issues \S+ UTC in progress [12]0 of 40 /);
   await browser.screenshot("issue-board-sync");
   await db.query("ROLLBACK");
-  await shows("#runs", /^Syncing issues .* 40 issues succeeded$/);
-  await shows("#repositories", /handbook 10 of 10 open.* 5 of 5 open.* 25 of 25 open/);
+  await shows("#runs", /^Syncing issues \S+ UTC succeeded 40 synced/);
+  await shows("#repositories", /^ada\/handbook 10 of 10 open.* 5 of 5 open.* 25 of 25 open Close all$/);
+  const authors = (await gitea("GET", "repos/ada/handbook/issues")).map(({ user }) => user.login);
+  assert.deepEqual(new Set(authors), new Set(["ada", "bob"]));
+  await equalsGitea("ada");
 
-  console.log("start a job");
   await closeAll("handbook");
-  await shows("#runs", /^Closing issues \S+ UTC 10 issues succeeded/);
-  await shows("#repositories", /handbook 0 of 10 open/);
-  const [closed] = (await (await admin(`runs?tenant=${tenant}&flow=close`)).json()).items;
-  assert.deepEqual(closed.progress, { records: 10, total: 10 });
-  assert.deepEqual(await gitea("GET", "repos/ada/handbook/issues?state=open"), []);
+  await shows("#runs", /^Closing issues \S+ UTC failed Replace your token/);
+  await shows("#notices", /^Closing issues has failed/);
+  await enterToken(printed["Ada's token"], "Replace");
+  await shows("#runs", /^Syncing issues \S+ UTC succeeded 40 synced/);
+}
 
-  console.log("be told of a failure");
+async function close() {
+  // Since the sync, an issue has been deleted and one opened. #9 is blocked until the job closes #2, and #5 for good.
+  await gitea("DELETE", "repos/ada/handbook/issues/3");
+  await gitea("POST", "repos/ada/handbook/issues", { title: "The cover is missing" }, "bob");
+  await gitea("POST", "repos/ada/handbook/issues/9/dependencies", { owner: "ada", repo: "handbook", index: 2 });
+  await gitea("POST", "repos/ada/handbook/issues/5/dependencies", { owner: "ada", repo: "prototype", index: 1 });
+  await closeAll("handbook");
+  await shows("#runs", /^Closing issues \S+ UTC incomplete 9 closed in ada\/handbook. 1 blocked and still open: #5\./);
+  await shows("#repositories", /handbook 1 of 10 open/);
+  await equalsGitea("ada");
+  await browser.screenshot("issue-board-blocked");
+
   await gitea("DELETE", "repos/ada/prototype");
   await closeAll("prototype");
-  await shows("#runs", /^Closing issues \S+ UTC failed Check that the repository/);
-  await shows("#notices", /^Closing issues has failed/);
+  await shows("#runs", /^Closing issues \S+ UTC succeeded 0 closed in ada\/prototype/);
+  await equalsGitea("ada");
+}
 
-  console.log("be told of a revoked key");
+async function replaceToken() {
   await gitea("DELETE", "users/ada/tokens/issue-board");
   await closeAll("website");
   await shows("#notices", /Gitea has rejected your token/);
   await shows("#connection", /no longer works/);
-  await shows("#runs", /^Closing issues \S+ UTC waiting for you to reconnect/);
+  await shows("#runs", /^Closing issues \S+ UTC waiting for a new token/);
   await browser.screenshot("issue-board-rejected");
 
-  console.log("reconnect");
-  const { sha1 } = await gitea("POST", "users/ada/tokens", { name: "second", scopes: ["read:user", "write:issue"] });
-  await browser.fill("token", sha1);
-  await browser.click("Reconnect");
-  await shows("#runs", /Closing issues \S+ UTC 25 issues succeeded/);
-  await shows("#runs", /^Syncing issues \S+ UTC 35 issues succeeded/);
-  await shows("#repositories", /^ada\/handbook 0 of 10 open Close all ada\/website 0 of 25 open/);
-  await gitea("POST", "repos/ada/website/issues", { title: "<img src=x> & co" });
+  await enterToken(await createToken("second"), "Replace");
+  await shows("#runs", /Closing issues \S+ UTC succeeded 25 closed in ada\/website/);
+  await shows("#runs", /^Syncing issues \S+ UTC succeeded 35 synced/);
+  await shows("#repositories", /^ada\/handbook 1 of 10 open Close all ada\/website 0 of 25 open/);
+}
 
-  console.log("forged, repeated and late notifications");
+async function notifications() {
+  const countSyncs = async () => (await (await admin(`runs?tenant=${tenant}&flow=sync`)).json()).items.length;
+  const syncs = await countSyncs();
   const notices = await column("SELECT id FROM notice ORDER BY created_at");
   const failed = { type: "forebay.run.failed", data: { tenant, flow: "close" } };
   assert.equal(await notify("forged", failed, randomBytes(24)), 401);
   assert.equal(await notify(notices[0], failed), 204);
   assert.equal(await notify("late", { type: "forebay.connection.rejected", data: { tenant, app: "gitea" } }), 204);
   assert.deepEqual(await column("SELECT id FROM notice ORDER BY created_at"), notices);
+  await gitea("POST", "repos/ada/website/issues", { title: "<img src=x> & co" });
   const ready = { type: "forebay.connection.ready", data: { tenant, app: "gitea" } };
   assert.deepEqual([await notify("twice", ready), await notify("twice", ready)], [204, 204]);
-  await shows("#runs", /^Syncing issues \S+ UTC 36 issues succeeded/);
-  assert.equal((await (await admin(`runs?tenant=${tenant}&flow=sync`)).json()).items.length, 3);
+  await shows("#runs", /^Syncing issues \S+ UTC succeeded 36 synced/);
+  assert.equal(await countSyncs(), syncs + 1);
   await shows("#issues", /^<img src=x> & co/);
-  await browser.screenshot("issue-board-reconnected");
 
-  console.log("another site, and another user");
+  // A scheduled sync causes no notification. This one has to delete most of the rows.
+  await gitea("DELETE", "repos/ada/website");
+  await syncEvery(3);
+  await shows("#repositories", /^ada\/handbook 1 of 10 open Close all$/);
+  await syncEvery(YEAR);
+  await equalsGitea("ada");
+}
+
+async function otherUsers() {
   const session = await browser.cookie("session");
   assert.ok(session.httpOnly);
-  const headers = { cookie: `session=${session.value}`, origin: "http://127.0.0.1:1" };
-  assert.equal((await fetch(`${origin}/delete`, { method: "POST", headers })).status, 403);
-  await browser.click("Sign out");
+  const cookie = `session=${session.value}`;
+  const post = async (path, from, fields) => {
+    const request = { method: "POST", headers: { cookie, origin: from }, body: new URLSearchParams(fields) };
+    return (await fetch(origin + path, request)).status;
+  };
+  assert.equal(await post("/delete", "http://127.0.0.1:1"), 403);
+  assert.equal(await post("/close", origin, { repository: "bob/game" }), 404);
+  // The page notices that another tab has signed out.
+  await post("/sign-out", origin);
   await shows("main", /Sign up/);
-  assert.equal((await fetch(`${origin}/events`, { headers, redirect: "manual" })).status, 303);
-  await signUp("bob@example.com");
+  assert.equal((await fetch(`${origin}/parts`, { headers: { cookie }, redirect: "manual" })).status, 303);
+
+  await signUp("eve@example.com");
   for (const id of ["runs", "notices", "repositories", "issues"]) await shows(`#${id}`, /^Nothing yet.$/);
+  await enterToken(await createToken("third"), "Connect");
+  await shows("[role=alert]", /connected to another board. Disconnect it there/);
+  for (let attempt = 2; attempt <= 9; attempt++) {
+    await browser.open(origin);
+    await enterToken("a-wrong-token", "Connect");
+    await shows("[role=alert]", attempt <= 8 ? /refused that token/ : /too many tokens. Try again in ten minutes/);
+  }
   await browser.click("Sign out");
 
-  console.log("delete the account");
-  await submit("ada@example.com", "a wrong password", "Sign in");
-  await shows("[role=alert]", /wrong/);
-  await submit("ada@example.com", "a good password", "Sign in");
+  await enterLogin("Ada@Example.com", "another password");
+  await browser.click("Sign up");
+  await shows("[role=alert]", /already has an account/);
+  await enterLogin("ada@example.com", `a wrong password${ENTER}`);
+  await shows("[role=alert]", /is wrong/);
+  await enterLogin("Ada@example.com", `a good password${ENTER}`);
   await shows("#connection", /Connected as ada/);
-  await browser.click("Delete account…");
+}
+
+async function changeAccount() {
+  await browser.resize(390, 844);
+  await enterToken(printed["Bob's token"], "Replace");
+  await shows("[role=alert]", /another Gitea account.* disconnect first/);
+  await shows("#connection", /Connected as ada/);
+  await fitsPhone("issue-board-phone");
+
+  // A job that waits for a token must not outlive the disconnect.
+  await gitea("DELETE", "users/ada/tokens/second");
+  await closeAll("handbook");
+  await shows("#connection", /no longer works/);
+  await browser.tapTwice("Disconnect…");
+  await shows("main", /This stops your jobs/);
+  await confirm("Disconnect Gitea");
+  await shows("#connection", /^Create a token .* Connect$/);
+  for (const id of ["runs", "repositories", "issues"]) await shows(`#${id}`, /^Nothing yet.$/);
+  assert.deepEqual(await column("SELECT id FROM issue"), []);
+  const [job] = (await (await admin(`runs?tenant=${tenant}&flow=close`)).json()).items;
+  assert.equal(job.status, "cancelled");
+
+  await enterToken(printed["Bob's token"], "Connect");
+  await shows("#connection", /Connected as bob/);
+  await shows("#runs", /^Syncing issues \S+ UTC succeeded 5 synced.$/);
+  await shows("#repositories", /^bob\/game 5 of 5 open Close all$/);
+  await equalsGitea("bob");
+}
+
+async function outage() {
+  assert.equal(readLog("application"), "");
+  const server = new pg.Client(new URL("/postgres", printed.Database).href);
+  await server.connect();
+  try {
+    await server.query("ALTER DATABASE board ALLOW_CONNECTIONS false");
+    await db.query(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+      WHERE datname = 'board' AND pid <> pg_backend_pid()`);
+    await shows("body", /out of date/);
+    await fitsPhone("issue-board-outage");
+    // The page must keep trying after several failures.
+    await eventually(() => assert.ok(readLog("application").split("not currently accepting").length > 3));
+    await db.query("UPDATE issue SET title = 'Changed meanwhile'");
+    await server.query("ALTER DATABASE board ALLOW_CONNECTIONS true");
+  } finally {
+    await server.end();
+  }
+  await shows("#issues", /^Changed meanwhile/);
+  await shows("body", /^(?!.*out of date)/);
+}
+
+async function leave() {
+  const log = readLog("application");
+  await browser.tapTwice("Delete account…");
+  await shows("main", /This deletes your account/);
+  // Nor is a tap on the button itself enough.
   await browser.click("Delete everything");
+  await fitsPhone("issue-board-delete");
+  await browser.click("Cancel");
+  await shows("#connection", /Connected as bob/);
+
+  await browser.click("Delete account…");
+  await confirm("Delete everything");
   await shows("main", /Sign up/);
-  assert.deepEqual(await column("SELECT email FROM account"), ["bob@example.com"]);
+  await fitsPhone("issue-board-welcome");
+  assert.deepEqual(await column("SELECT email FROM account"), ["eve@example.com"]);
   assert.deepEqual(await column("SELECT title FROM issue UNION SELECT text FROM notice"), []);
   await eventually(async () => assert.equal((await admin(`tenants/${tenant}`)).status, 404));
-  assert.equal(await notify("after", ready), 204);
-  assert.equal(readLog("application"), "");
+  assert.equal(await notify("after", { type: "forebay.connection.ready", data: { tenant, app: "gitea" } }), 204);
+  assert.equal(readLog("application"), log);
+}
+
+/** Checks that the table has exactly the issues in the repositories of `owner`, in the same states. */
+async function equalsGitea(owner) {
+  const expected = [];
+  for (const { full_name } of await gitea("GET", `users/${owner}/repos`)) {
+    const issues = await gitea("GET", `repos/${full_name}/issues?state=all&limit=50`);
+    expected.push(...issues.map(({ number, state }) => `${full_name}#${number} ${state}`));
+  }
+  const rows = await column("SELECT repository || '#' || number || ' ' || state FROM issue");
+  assert.deepEqual(rows.sort(), expected.sort());
+}
+
+async function fitsPhone(screenshot) {
+  await browser.screenshot(screenshot);
+  const script = "const { scrollWidth, clientWidth } = document.documentElement; return scrollWidth - clientWidth";
+  assert.deepEqual([await browser.run("return innerWidth"), await browser.run(script)], [390, 0]);
 }
 
 /** Waits until the text of an element matches, without reloading the page. */
@@ -161,17 +288,37 @@ function shows(selector, pattern) {
   });
 }
 
-async function submit(email, password, button) {
+async function enterLogin(email, password) {
   await shows("main", /Sign up/);
   await browser.fill("email", email);
   await browser.fill("password", password);
-  await browser.click(button);
 }
 
 async function signUp(email) {
   await browser.open(origin);
-  await submit(email, "a good password", "Sign up");
+  await enterLogin(email, "a good password");
+  await browser.click("Sign up");
   await shows("#connection", /Create a token/);
+}
+
+async function enterToken(token, button) {
+  await browser.fill("token", token);
+  await browser.click(button);
+}
+
+async function confirm(button) {
+  await browser.click("I am sure");
+  await browser.click(button);
+}
+
+async function createToken(name, scopes = ["read:user", "write:issue"]) {
+  return (await gitea("POST", "users/ada/tokens", { name, scopes })).sha1;
+}
+
+async function syncEvery(seconds) {
+  const schedule = { name: "sync", every_seconds: seconds };
+  const changed = await admin(`packs/issue-board/schedules/${tenant}`, "PATCH", schedule);
+  assert.ok(changed.ok, await changed.text());
 }
 
 function closeAll(repository) {
@@ -184,8 +331,8 @@ function admin(path, method = "GET", body) {
   return fetch(new URL(`/api/v1/${path}`, printed.Console), { method, headers, body: JSON.stringify(body) });
 }
 
-async function gitea(method, path, body) {
-  const authorization = `Basic ${btoa(`ada:${printed["Ada's password"]}`)}`;
+async function gitea(method, path, body, user = "ada") {
+  const authorization = `Basic ${btoa(`${user}:${printed["Their password"]}`)}`;
   const headers = { authorization, "content-type": "application/json" };
   const response = await fetch(`${printed.Gitea}/api/v1/${path}`, { method, headers, body: JSON.stringify(body) });
   assert.ok(response.ok, `${path}: ${response.status}`);
