@@ -20,17 +20,25 @@ CREATE TABLE notice (
     created_at timestamptz NOT NULL
 );
 
--- Only the pack writes here. The reference keeps a sync that is under way from outliving its account.
+-- Only the pack writes to the tables below.
+CREATE TABLE connection (
+    tenant text NOT NULL REFERENCES account (tenant) ON DELETE CASCADE,
+    id     text NOT NULL,
+    PRIMARY KEY (tenant, id)
+);
+
+-- The reference keeps a sync that is under way from saving rows after a disconnect.
 CREATE TABLE issue (
-    tenant     text NOT NULL REFERENCES account (tenant) ON DELETE CASCADE,
+    tenant     text NOT NULL,
     connection text NOT NULL,
     id         bigint NOT NULL,
     repository text NOT NULL,
     number     integer NOT NULL,
     title      text NOT NULL,
     state      text NOT NULL,
-    PRIMARY KEY (tenant, connection, id)
+    PRIMARY KEY (tenant, connection, id),
+    FOREIGN KEY (tenant, connection) REFERENCES connection ON DELETE CASCADE
 );
 
-GRANT SELECT, INSERT, UPDATE, DELETE ON issue TO forebay;
+GRANT SELECT, INSERT, UPDATE, DELETE ON connection, issue TO forebay;
 CREATE SCHEMA forebay_receipts AUTHORIZATION forebay;

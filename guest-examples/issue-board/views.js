@@ -107,6 +107,7 @@ const showTime = (time) => html`<small>${new Date(time).toISOString().slice(11, 
 
 function showConnection(connection) {
   const status = connection?.status;
+  if (status === "connecting") return html`<p>Connecting…</p>`;
   if (status === "disconnecting") return html`<p>Disconnecting…</p>`;
   return html`
     ${status === "ready" && html`<p class="ready">Connected as ${connection.label}.</p>`}

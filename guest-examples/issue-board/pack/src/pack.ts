@@ -36,7 +36,17 @@ const ROUND = { confirm_deletions: Number.MAX_SAFE_INTEGER };
 export default connector({
   // The schedule calls `run`, which hands over to the sync.
   run: (ctx) => ctx.continueAs("round", ROUND),
-  flows: { round: issues.round, clear: issues.clear, close },
+  flows: {
+    round: issues.round,
+    close,
+    async connect(ctx) {
+      await ctx.destination("db").execute("add_connection", {});
+    },
+    async disconnect(ctx) {
+      await ctx.destination("db").execute("delete_connection", {});
+      await issues.clear(ctx); // Forebay's own copy of the rows
+    },
+  },
 });
 
 /** Closes the issues that are open in a repository now, which may not be those in the table. */

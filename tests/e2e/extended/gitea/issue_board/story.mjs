@@ -211,6 +211,8 @@ async function changeAccount() {
   await shows("#connection", /^Create a token .* Connect$/);
   for (const id of ["runs", "repositories", "issues"]) await shows(`#${id}`, /^Nothing yet.$/);
   assert.deepEqual(await column("SELECT id FROM issue"), []);
+  // A sync that was under way cannot bring a row back.
+  await assert.rejects(db.query("INSERT INTO issue VALUES ($1, 'gitea.1', 1, '', 0, '', '')", [tenant]), /foreign key/);
   const [job] = (await (await admin(`runs?tenant=${tenant}&flow=close`)).json()).items;
   assert.equal(job.status, "cancelled");
 
