@@ -90,7 +90,7 @@ pub(super) async fn conclude(
     // `unfollowed` is set for a redirect that the host could not follow. That is a failure, and no response for the
     // flow, unless the status is final.
     if is_final || treatment == Treatment::Deliver && reply.unfollowed.is_none() {
-        return read(attempt, call, reply).await;
+        return read(attempt, call, reply, verdict).await;
     }
     // Buffer the body for the attempt log, and for the flow in case no attempt is left. Its first bytes need no permit
     // for memory, so the read has two parts. An error or a timeout in the first recurs in the second.
@@ -107,13 +107,13 @@ pub(super) async fn conclude(
         report.result = report.result.into_unknown();
     }
     if treatment != Treatment::Deliver && body == Ok(Ok(true)) {
-        report.step_outcome = Some(Ok(into_response(attempt, reply, None).await));
+        report.step_outcome = Some(Ok(into_response(attempt, reply, verdict, None).await));
     }
     report
 }
 
 /// Reads a response that goes to the flow.
-async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> AttemptReport {
+async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>, verdict: Verdict) -> AttemptReport {
     let status = reply.status.as_u16();
     // A compressed body needs memory for the decoder's window.
     let body = match attempt.reserve_window(&mut reply).await {
@@ -123,7 +123,7 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
     // If the flow fails because of this response, its author needs the explanation.
     let response = if status >= 400 { attempt.excerpt(&reply) } else { Bytes::new() };
     let outcome: StepOutcome = match body {
-        Ok(blob) => Ok(into_response(attempt, reply, blob).await),
+        Ok(blob) => Ok(into_response(attempt, reply, verdict, blob).await),
         Err(ReadError::TooLarge(limit)) => Err(StepError {
             kind: StepErrorKind::TooLarge,
             message: format!("the body of the HTTP {status} response exceeds {limit}"),
@@ -163,17 +163,20 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
 }
 
 /// Converts a reply whose whole body has been buffered, or is in `blob`.
-async fn into_response(attempt: &Attempt<'_>, reply: Reply<'_>, blob: Option<Blob>) -> StepResponse {
+async fn into_response(attempt: &Attempt<'_>, reply: Reply<'_>, verdict: Verdict, blob: Option<Blob>) -> StepResponse {
     // A session cookie is as good as the credential that obtained it, also at the end of a redirect.
     let hides_cookies = attempt.access.has_credential() && (!reply.hop.is_outside || reply.hop.redirects > 0);
     let visible = reply.headers.iter().filter(|(name, _)| !hides_cookies || **name != SET_COOKIE);
     let headers = visible
         .map(|(name, value)| Header { name: name.to_string(), value: Bytes::copy_from_slice(value.as_bytes()) })
         .collect();
+    let is_retrieval = reply.hop.is_retrieval;
     let body = if blob.is_some() { Bytes::new() } else { reply.body.into_bytes().await };
     // The memory was reserved before the body's size was certain.
     if let Some(permit) = &mut *attempt.response_permit.lock() {
         permit.shrink_to(body.len() as u64);
     }
-    StepResponse { status: reply.status.as_u16(), headers, body, blob, redirected_to: reply.redirected_to }
+    // A blob may hold a partial result, and a redirect to a `GET` says that the write has happened.
+    let counts_as = verdict.counts_as(reply.status, &body).filter(|_| blob.is_none() && !is_retrieval);
+    StepResponse { status: reply.status.as_u16(), headers, body, blob, redirected_to: reply.redirected_to, counts_as }
 }

@@ -230,13 +230,18 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "(CASE WHEN step.number >= 256 OR step.retries > 0 THEN \
             (SELECT epoch FROM work_item WHERE work_item.id = step.work_item_id) END)",
     ),
+    // The status of a row of `step` that a replay goes by. For a request, `answer_status` is `StepResponse::counts_as`.
+    (
+        "step_status",
+        "(CASE WHEN step.kind = {step_request} THEN coalesce(step.answer_status, step.status) ELSE step.status END)",
+    ),
     // Whether a row of `step` is a write that has, or may have, taken effect, so that a replay must not repeat it
     // unasked. A response that was `too_large` still shows that the request arrived. A step that starts or calls a
     // child run has taken effect even if the child has failed, unless the host has refused the step. The texts are
     // those of `core::model::journal::repeats`.
     (
         "has_written",
-        "(is_write = 1 AND (status < 400 OR (status >= 500 AND status NOT IN (503, 529)) \
+        "(is_write = 1 AND ({step_status} < 400 OR (status >= 500 AND status NOT IN (503, 529)) \
             OR coalesce(error_kind, '') IN ('uncertain', 'too_large') \
             OR substr(coalesce(error, ''), 1, 32) = 'nobody resolved the held request' \
             OR coalesce(error, '') = 'the flow aborted the request, which may have taken effect' \

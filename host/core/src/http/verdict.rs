@@ -7,9 +7,12 @@
 //! A request is either a *step*, whose response goes to the flow that has made it unless the host retries, or a
 //! *message*, which the host delivers from a queue.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::delay::{exhausted_quota, retry_after};
 use crate::model::time::Timestamp;
@@ -79,6 +82,22 @@ impl Verdict {
         matches!(self, Self::Throttled(_) | Self::Transient(_) | Self::Uncertain(_) | Self::Unauthorized(_))
     }
 
+    /// Returns the status that usually has this verdict, if the request has failed although `status` is below 400.
+    ///
+    /// Returns `None` if any of the request may have been carried out. GraphQL says so with `data` beside its errors.
+    pub fn counts_as(self, status: StatusCode, body: &[u8]) -> Option<u16> {
+        let usual = match self {
+            _ if status.as_u16() >= 400 => return None,
+            Self::Success | Self::Uncertain(_) | Self::Answer => return None,
+            Self::Refused => 400,
+            Self::Unauthorized(_) => 401,
+            Self::Transient(_) => 408,
+            Self::Throttled(_) => 429,
+        };
+        let is_partial = serde_json::from_slice(body).is_ok_and(|result: GraphqlResult| result.has_data());
+        (!is_partial).then_some(usual)
+    }
+
     /// Returns how long the server has asked the caller to wait.
     pub const fn delay(self) -> Option<Duration> {
         match self {
@@ -87,6 +106,18 @@ impl Verdict {
             }
             Self::Success | Self::Refused | Self::Answer => None,
         }
+    }
+}
+
+/// A GraphQL response, whose `data` has `null` for each field that has failed.
+#[derive(Deserialize)]
+struct GraphqlResult {
+    data: HashMap<String, Option<IgnoredAny>>,
+}
+
+impl GraphqlResult {
+    fn has_data(&self) -> bool {
+        self.data.values().any(Option::is_some)
     }
 }
 
@@ -108,6 +139,28 @@ mod tests {
         let headers = headers.lines().filter_map(|line| line.split_once(": "));
         let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         Verdict::of(StatusCode::from_u16(status).unwrap(), &headers, Timestamp::from_millis(1_700_000_000_000))
+    }
+
+    // RPL-6
+    #[test]
+    fn failure_with_a_200_counts_as_its_usual_status_unless_a_part_may_have_succeeded() {
+        for (verdict, status, body, expected) in [
+            (Refused, 200, r#"{"ok":false}"#, Some(400)),
+            (Refused, 200, "<Error/>", Some(400)),
+            (Refused, 200, r#"{"data":null,"errors":[{}]}"#, Some(400)),
+            (Refused, 200, r#"{"data":{"a":null},"errors":[{}]}"#, Some(400)),
+            (Refused, 200, r#"{"data":{"a":null,"b":{"id":1}},"errors":[{}]}"#, None),
+            (Refused, 429, "", None),
+            (Unauthorized(None), 200, "", Some(401)),
+            (Transient(None), 202, "", Some(408)),
+            (Throttled(WAIT), 200, "", Some(429)),
+            (Uncertain(None), 200, "", None),
+            (Success, 200, "", None),
+            (Answer, 304, "", None),
+        ] {
+            let status = StatusCode::from_u16(status).unwrap();
+            assert_eq!(verdict.counts_as(status, body.as_bytes()), expected, "{verdict:?} {status} {body}");
+        }
     }
 
     // HTP-4, STP-5

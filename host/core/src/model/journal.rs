@@ -192,6 +192,8 @@ pub struct Finished {
     pub signal: Option<(Timestamp, i64)>,
     /// Status of the response, if there is one.
     pub status: Option<u16>,
+    /// See [`StepResponse::counts_as`].
+    pub counts_as: Option<u16>,
     /// See [`outcome_bytes`].
     pub bytes: u64,
     /// The outcome, if it is in memory.
@@ -447,11 +449,18 @@ impl Finished {
     /// Describes an outcome that arrived at `at`.
     pub fn new(outcome: StepOutcome, at: Timestamp) -> Self {
         let status = outcome.as_ref().ok().map(|response| response.status);
-        Self { at, sent_at: None, signal: None, status, bytes: outcome_bytes(&outcome), outcome: Some(outcome) }
+        let counts_as = outcome.as_ref().ok().and_then(|response| response.counts_as);
+        let bytes = outcome_bytes(&outcome);
+        Self { at, sent_at: None, signal: None, status, counts_as, bytes, outcome: Some(outcome) }
+    }
+
+    /// Returns the status that a replay goes by. In SQL, this is `{step_status}`.
+    fn counted_status(&self) -> Option<u16> {
+        self.counts_as.or(self.status)
     }
 
     fn succeeded(&self) -> bool {
-        self.status.is_some_and(|status| status < 400)
+        self.counted_status().is_some_and(|status| status < 400)
     }
 
     /// Returns `true` after a success, or a server's error that does not say that it has turned the request away. A flow

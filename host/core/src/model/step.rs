@@ -514,12 +514,15 @@ pub struct StepResponse {
     pub blob: Option<Blob>,
     /// The target of the last redirect that the host followed: a path below the base URL, or else an absolute URL.
     pub redirected_to: Option<String>,
+    /// The status that a replay goes by, if a rule has found that the request failed although `status` is below 400.
+    /// The flow does not see it.
+    pub counts_as: Option<u16>,
 }
 
 impl StepResponse {
     /// Creates a response that holds its body and was not redirected.
     pub fn new(status: u16, headers: Vec<Header>, body: impl Into<Bytes>) -> Self {
-        Self { status, headers, body: body.into(), blob: None, redirected_to: None }
+        Self { status, headers, body: body.into(), blob: None, redirected_to: None, counts_as: None }
     }
 
     /// Returns the outcome of an operation other than a request.
@@ -708,8 +711,7 @@ mod tests {
         assert_parts_matter(|parts| child(parts, Relation::Awaited).digest());
 
         let second = Duration::from_secs(1);
-        let response =
-            StepResponse { status: 200, headers: Vec::new(), body: Bytes::new(), blob: None, redirected_to: None };
+        let response = StepResponse::ok(Bytes::new());
         let operations = [
             Operation::Callback,
             Operation::Timer(second),

@@ -61,7 +61,7 @@ pub(crate) const STEPS: &str = "
 pub(crate) const ENTRIES: &str = "
     SELECT work_item_id, number, completion, received_at, elapsed_ms, message_id, idempotency_key, kind, is_write,
         is_shielded, inherited, digest, finished_at, sent_at, outcome_bytes, error_kind, error, status, blob_id, blob_bytes,
-        redirected_to, signal_event.expire_at AS signal_expire_at, signal_event.ordinal AS signal_ordinal,
+        redirected_to, answer_status, signal_event.expire_at AS signal_expire_at, signal_event.ordinal AS signal_ordinal,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
     FROM step LEFT JOIN signal_event ON signal_event.event_id = step.signal_id
@@ -99,7 +99,7 @@ pub(crate) const HEADS: &str = "
         work_item_read.bytes, work_item_read.records, work_item.same_writes_below, work_item.uncopied_step,
         flow_input.deferrals, flow_input.start_times,
         CASE WHEN flow_input.started_at IS NULL THEN (
-            SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400)
+            SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND {step_status} < 400)
         END AS handled,
         CASE WHEN flow_input.started_at IS NULL AND work_item.allows_repeats = 0 THEN (
             SELECT max(number) FROM step WHERE step.work_item_id = work_item.id AND {has_written})
@@ -112,7 +112,7 @@ pub(crate) const HEADS: &str = "
 const REPLAY_BASIS: &str = "
     SELECT
         (SELECT max(started_after) FROM step
-            WHERE step.work_item_id = work_item.id AND number < :end AND step.status < 400) AS handled,
+            WHERE step.work_item_id = work_item.id AND number < :end AND {step_status} < 400) AS handled,
         (SELECT max(number) FROM step
             WHERE step.work_item_id = work_item.id AND number < :end AND {has_written}) AS last_write
     FROM work_item WHERE id = :id";
@@ -134,7 +134,8 @@ pub(crate) const RECORD: &str = "
         error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
         response_headers = :response_headers, response_body = :response_body, shard = NULL, admitted_epoch = NULL,
         expire_at = NULL, response_max = NULL, blob_max = NULL, turn_age_ms = NULL, call_options = NULL,
-        traceparent = NULL, call_connection = NULL, changed_epoch = {changed_epoch}
+        traceparent = NULL, call_connection = NULL, changed_epoch = {changed_epoch},
+        answer_status = coalesce(:counts_as, step.answer_status)
     FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
@@ -471,7 +472,7 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, ste
         delay_ms =
             operation.due().and_then(Due::delay).map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
         due_at,
-        answer_status,
+        answer_status = answer_status.or(outcome.counts_as),
         content_type = request.map_or("", |request| &request.content_type),
         request_headers = operation.headers(),
         request_body = operation.body(),
@@ -516,8 +517,17 @@ impl FinishedStep {
     pub(crate) fn record(self, reception: Option<Reception>) -> Query {
         let Self { work_item, number, message, outcome, sent_at, at } = self;
         let ReceptionColumns { completion, received_at, elapsed_ms } = reception.into();
-        let OutcomeColumns { bytes, error_kind, error, status, blob, redirected_to, response_headers, response_body } =
-            outcome.into();
+        let OutcomeColumns {
+            bytes,
+            error_kind,
+            error,
+            status,
+            counts_as,
+            blob,
+            redirected_to,
+            response_headers,
+            response_body,
+        } = outcome.into();
         query!(
             RECORD,
             work_item,
@@ -532,6 +542,7 @@ impl FinishedStep {
             error_kind,
             error,
             status,
+            counts_as,
             blob_id = blob.map(|blob| blob.id),
             blob_bytes = blob.map(|blob| blob.size),
             redirected_to,
@@ -571,6 +582,8 @@ struct OutcomeColumns {
     error_kind: Option<&'static str>,
     error: Option<String>,
     status: Option<u16>,
+    /// Stored in `answer_status`, for which a request has no other use.
+    counts_as: Option<u16>,
     blob: Option<Blob>,
     redirected_to: Option<String>,
     response_headers: Option<Vec<Header>>,
@@ -581,8 +594,9 @@ impl From<StepOutcome> for OutcomeColumns {
     fn from(outcome: StepOutcome) -> Self {
         let bytes = outcome_bytes(&outcome);
         match outcome {
-            Ok(StepResponse { status, headers, body, blob, redirected_to }) => Self {
+            Ok(StepResponse { status, headers, body, blob, redirected_to, counts_as }) => Self {
                 bytes,
+                counts_as,
                 blob,
                 redirected_to,
                 status: Some(status),
@@ -617,7 +631,12 @@ from_row!(|row| StepResponse {
     body: row.get("response_body")?,
     blob: decode_blob(row)?,
     redirected_to,
+    counts_as: decode_counts_as(row)?,
 });
+
+fn decode_counts_as(row: &Row) -> Result<Option<u16>, SqlError> {
+    if row.get::<StepKind>("kind")? == StepKind::Request { row.get("answer_status") } else { Ok(None) }
+}
 
 pub(super) fn decode_blob(row: &Row) -> Result<Option<Blob>, SqlError> {
     let Some(id) = row.get("blob_id")? else { return Ok(None) };
@@ -713,5 +732,6 @@ fn decode_finished(row: &Row) -> Result<Option<Finished>, SqlError> {
     let arrived_at = row.get::<Option<Timestamp>>("signal_expire_at")?.map(|expire_at| expire_at - SIGNAL_LIFETIME);
     let signal = arrived_at.zip(row.get("signal_ordinal")?);
     let sent_at = row.get("sent_at")?;
-    Ok(Some(Finished { at, sent_at, signal, status: row.get("status")?, bytes: row.get("outcome_bytes")?, outcome }))
+    let (status, counts_as) = (row.get("status")?, decode_counts_as(row)?);
+    Ok(Some(Finished { at, sent_at, signal, status, counts_as, bytes: row.get("outcome_bytes")?, outcome }))
 }

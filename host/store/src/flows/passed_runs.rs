@@ -42,7 +42,7 @@ const LATER_TICKS: &str = "
         AND coalesce(event.owner_key, '') = :owner AND coalesce(work_item.chain_id, work_item.id) <> :chain
         AND (work_item.state = {processing}
             OR (SELECT number FROM step WHERE step.work_item_id = work_item.id AND is_write = 1
-                AND (step.finished_at IS NULL OR status < 400) LIMIT 1) IS NOT NULL)
+                AND (step.finished_at IS NULL OR {step_status} < 400) LIMIT 1) IS NOT NULL)
     ORDER BY event.id LIMIT :limit";
 
 const CLAIMED: &str = "

@@ -30,7 +30,7 @@ const PREDECESSOR: &str = "
     SELECT replay_of AS id, created_at AS replayed_at,
         CASE WHEN inherited_steps > 0 THEN (
             SELECT max(started_after) FROM step
-            WHERE step.work_item_id = work_item.replay_of AND step.status < 400
+            WHERE step.work_item_id = work_item.replay_of AND {step_status} < 400
                 AND step.number < work_item.inherited_steps AND step.finished_at <= work_item.created_at)
         END AS handled
     FROM work_item WHERE id = :id AND replay_of IS NOT NULL";
@@ -45,9 +45,9 @@ const EXECUTION: &str = "
 /// Selects the writes that got a 4xx which the flow has not handled. A write with a 5xx may have taken effect, so it
 /// keeps its values.
 const REFUSED: &str = "
-    SELECT number, status FROM step
-    WHERE work_item_id = :id AND is_write = 1 AND status >= 400 AND status < 500 AND finished_at <= :replayed_at
-        AND (completion IS NULL OR completion >= :handled)
+    SELECT number, {step_status} AS status FROM step
+    WHERE work_item_id = :id AND is_write = 1 AND {step_status} >= 400 AND step.status < 500
+        AND finished_at <= :replayed_at AND (completion IS NULL OR completion >= :handled)
     ORDER BY number";
 
 row_struct! {

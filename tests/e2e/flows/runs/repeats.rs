@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::super::{timer, write_pack};
 use super::{Host, NEVER_MS, TestEnv, call, child, id, post};
+use crate::support::harness::edit_config;
 use crate::support::received;
 
 impl Host {
@@ -182,5 +183,40 @@ async fn replay_of_a_success_repeats_no_output_unasked() -> anyhow::Result<()> {
         host.exits_with(0, &format!("run replay {replay} --allow-repeats")).await?;
         host.ended(&replay, "succeeded").await?;
     }
+    Ok(())
+}
+
+// RPL-6, HTP-6
+#[tokio::test(flavor = "multi_thread")]
+async fn write_that_a_rule_has_found_to_fail_with_a_200_is_sent_again() -> anyhow::Result<()> {
+    let env = TestEnv::prepare("[settings]\nvalue = 'buggy'", "").await?;
+    let rules = "[destinations.api]\nresponse_rules = [\
+        { statuses = [200], contains = 'nope', means = 'refused' }, \
+        { statuses = [200], contains = 'busy', means = 'transient' }]";
+    edit_config(&env.harness, |text| text.replace("[destinations.api]", rules))?;
+    let host = Host::launch(env, "scripted").await?;
+    let handled = json!({"seq": [post("/handled/nope"), post("/fallback")]});
+    let undone = json!({"seq": [post("/made"), {"compensate": [post("/undo/nope,ok")]}]});
+    let runs = [
+        host.fail_after("same", post("/same/nope,ok")).await?,
+        host.fail_after("changed", post("/changed/{setting}/nope")).await?,
+        host.fail_after("busy", json!({"call": {"method": "POST", "path": "/busy/busy,ok", "attempts": 1}})).await?,
+        host.fail_after("handled", handled).await?,
+        host.fail_after("undone", undone).await?,
+        host.fail_after("again", post("/again/nope,ok")).await? + " --from-start",
+    ];
+    host.fix().await?;
+
+    for run in runs {
+        host.exits_with(0, &format!("run replay {run}")).await?;
+    }
+    host.env.harness.settle().await?;
+    // A refusal spends its key, as a `400` does. One that the flow has coped with is reused.
+    let counts = ["/same", "/changed", "/busy", "/handled", "/fallback", "/made", "/undo", "/again"];
+    assert_eq!(
+        counts.map(|path| host.env.count(path)),
+        [(2, 2), (2, 2), (2, 1), (1, 1), (1, 1), (1, 1), (2, 2), (2, 2)]
+    );
+    assert_eq!(host.env.harness.admin().get("/api/v1/events?status=failed").await?["items"], json!([]));
     Ok(())
 }

@@ -23,8 +23,9 @@ const COMPENSATION: &str = "
     SELECT work_item_id,
         min(CASE WHEN is_shielded = 0 AND {has_written} THEN number END) AS first_write,
         max(CASE WHEN is_shielded = 0 AND kind <> {step_timer} THEN number END) AS last_ordinary,
-        max(CASE WHEN is_shielded = 1 AND is_write = 1 AND status < 400 THEN number END) AS last_undo,
-        max(CASE WHEN is_shielded = 1 AND is_write = 1 AND coalesce(status, 400) >= 400 THEN number END) AS last_failed_undo
+        max(CASE WHEN is_shielded = 1 AND is_write = 1 AND {step_status} < 400 THEN number END) AS last_undo,
+        max(CASE WHEN is_shielded = 1 AND is_write = 1 AND coalesce({step_status}, 400) >= 400 THEN number END)
+            AS last_failed_undo
     FROM step WHERE work_item_id = :id GROUP BY work_item_id {union_all}";
 
 row_struct! {

@@ -5,7 +5,7 @@
 //! compensation that has undone a write which it reuses (RPL-7).
 
 use super::{Cursor, Origin, StartError};
-use crate::model::journal::{Finished, KeyChoice, StepEntry};
+use crate::model::journal::{KeyChoice, StepEntry};
 use crate::model::keys::spends_key;
 use crate::model::same_request::{has_same_target, is_same_request};
 use crate::model::step::{Operation, StepError, StepKind};
@@ -79,7 +79,7 @@ impl Cursor {
             // This includes a server's error. Its key is spent, but only the operator may decide to use another.
             Some(_) if entry.has_written() && last_write.is_some() => Match::Replace(KeyChoice::Kept),
             // A provider answers a known key with the same rejection again.
-            Some(Finished { status: Some(status), .. }) if spends_key(*status) => Match::Replace(KeyChoice::New),
+            Some(end) if end.counted_status().is_some_and(spends_key) => Match::Replace(KeyChoice::New),
             // The original run's request may have taken effect, so the provider must see the same key.
             Some(_) | None => Match::Replace(KeyChoice::Kept),
         })
