@@ -518,6 +518,7 @@ fn accounts_are_found_where_providers_put_them() {
         ("stripe", r#"{"account":"acct_1"}"#, &["acct_1"]),
         ("x", r#"{"for_user_id":"1"}"#, &["1"]),
         ("zoom", r#"{"payload":{"account_id":"z"}}"#, &["z"]),
+        ("zoom", r#"{"event":"bot_notification","payload":{"accountId":"z"}}"#, &["z"]),
     ] {
         let expected = Vec::from_iter(expected.iter().map(|account| ((*account).to_owned(), preset == "meta")));
         assert_eq!(accounts(preset, "", body), expected, "{preset}: {body}");

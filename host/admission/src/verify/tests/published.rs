@@ -58,8 +58,7 @@ impl TestVector {
 }
 
 /// Presets for which we have no published vector. The cases in their files cover them.
-const UNPUBLISHED: [&str; 10] =
-    ["gitea", "intercom", "jira", "paddle", "pagerduty", "linear", "discord", "meta", "zoom", "x"];
+const UNPUBLISHED: [&str; 7] = ["gitea", "intercom", "paddle", "pagerduty", "linear", "discord", "x"];
 
 // ADM-4
 #[test]
