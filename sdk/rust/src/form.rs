@@ -86,7 +86,8 @@ impl Form {
             None => "have the sender name the charset in a field `charset`",
         };
         let charset = charset(content_type).or_else(|| {
-            let (_, value) = fields.iter().find(|(name, _)| name == b"_charset_" || name == b"charset")?;
+            let find = |wanted: &[u8]| fields.iter().find(|(name, _)| name == wanted);
+            let (_, value) = find(b"_charset_").or_else(|| find(b"charset"))?;
             std::str::from_utf8(value).ok()
         });
         let decode = |bytes| read_text_with_remedy(label, charset, bytes, remedy).map(String::from);
@@ -195,6 +196,11 @@ mod tests {
         let name = |content_type, bytes| Form::parse("body", content_type, bytes).map(|form| form.0[0].1.clone()).ok();
         assert_eq!(name("x/y; charset=iso-8859-1", b"name=Jos%E9").as_deref(), Some("José"));
         assert_eq!(name("", b"name=Jos%E9&charset=windows-1252").as_deref(), Some("José"));
+        assert_eq!(name("", b"name=Jos%E9&charset=koi8-r&_charset_=latin1").as_deref(), Some("José"));
+        assert_eq!(name("", b"name=%1B%24BI%3D%1B%28B&charset=iso-2022-jp").as_deref(), Some("表"));
+        for form in [&b"name=a%00&charset=utf-16le"[..], b"name=%EF%BB%BFa", b"name=%FF%FEa%00"] {
+            assert_eq!(name("", form).as_deref(), Some("a"));
+        }
         assert_eq!(name("", b"name=Jos%E9"), None);
         assert_eq!(name("Multipart/form-data; boundary=b", b"--b"), None);
     }

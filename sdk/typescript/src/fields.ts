@@ -75,7 +75,10 @@ export function parseFields(bytes: Uint8Array, contentType: string, label: "body
   };
   return urlDecode(decode(bytes), (component) => {
     try {
-      return decodeURIComponent(component);
+      const text = decodeURIComponent(component);
+      // A byte order mark is dropped. With NUL or ESC, the text may only resemble UTF-8.
+      const isPlain = text[0] !== "\ufeff" && !text.includes("\0") && !text.includes("\x1b");
+      return isPlain ? text : decode(codec.encode(text));
     } catch (error) {
       if (!(error instanceof URIError)) throw error;
     }

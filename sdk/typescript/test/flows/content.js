@@ -160,6 +160,11 @@ test("a field of a form or query can name its charset", () => {
   assert.equal(nameIn("name=Ren\xe9e&charset=windows-1252"), "Renée");
   assert.equal(nameIn("name=Ren%C3%A9e+%EF%BF%BD&charset=windows-1252"), "Renée \ufffd");
   assert.equal(nameIn("name=Ren%E9e&charset=koi8-r", latin1), "Renée");
+  assert.equal(nameIn("name=%1B%24BI%3D%1B%28B&charset=iso-2022-jp"), "表");
+  assert.equal(nameIn("name=a%00&charset=utf-16le"), "a");
+  assert.equal(nameIn("name=%EF%BB%BFa"), "a");
+  assert.equal(nameIn("name=%FF%FEa%00"), "a");
+  assert.equal(nameIn("name=%1B%00"), "\x1b\0");
   const queryOf = (query) => event({ headers: { ...latin1, "forebay-query": query } }).query();
   assert.equal(queryOf("name=%E4%C1&charset=koi8-r").name, "Да");
 
