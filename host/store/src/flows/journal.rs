@@ -732,6 +732,7 @@ fn decode_finished(row: &Row) -> Result<Option<Finished>, SqlError> {
     let arrived_at = row.get::<Option<Timestamp>>("signal_expire_at")?.map(|expire_at| expire_at - SIGNAL_LIFETIME);
     let signal = arrived_at.zip(row.get("signal_ordinal")?);
     let sent_at = row.get("sent_at")?;
-    let (status, counts_as) = (row.get("status")?, decode_counts_as(row)?);
+    let status = row.get("status")?;
+    let counts_as = decode_counts_as(row)?;
     Ok(Some(Finished { at, sent_at, signal, status, counts_as, bytes: row.get("outcome_bytes")?, outcome }))
 }
