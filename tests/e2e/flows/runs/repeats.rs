@@ -4,6 +4,7 @@
 //! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
 //! a *script*: the operations (`ops`) that an event lists.
 
+use forebay_testkit::apply;
 use serde_json::{Value, json};
 
 use super::super::{timer, write_pack};
@@ -187,14 +188,16 @@ async fn replay_of_a_success_repeats_no_output_unasked() -> anyhow::Result<()> {
 }
 
 // RPL-6, HTP-6
+#[apply(super::super::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_a_rule_has_found_to_fail_with_a_200_is_sent_again() -> anyhow::Result<()> {
-    let env = TestEnv::prepare("[settings]\nvalue = 'buggy'", "").await?;
+    let mut env = TestEnv::prepare("[settings]\nvalue = 'buggy'", "").await?;
     let rules = "[destinations.api]\nresponse_rules = [\
         { statuses = [200], contains = 'nope', means = 'refused' }, \
         { statuses = [200], contains = 'busy', means = 'transient' }]";
     edit_config(&env.harness, |text| text.replace("[destinations.api]", rules))?;
-    let host = Host::launch(env, "scripted").await?;
+    env.start_hosts().await?;
+    let host = Host { env, pack: "scripted", peer: None };
     let handled = json!({"seq": [post("/handled/nope"), post("/fallback")]});
     let undone = json!({"seq": [post("/made"), {"compensate": [post("/undo/nope,ok")]}]});
     let runs = [
