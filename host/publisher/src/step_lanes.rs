@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::fits_row;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
@@ -163,6 +164,7 @@ impl StepLanes {
         let due = steps.filter(|(message, tag)| {
             !tag.is_timer
                 && message.due_after == Some(Duration::ZERO)
+                && message.step.as_ref().is_some_and(|call| fits_row(&message.body, call.response_bytes_max))
                 && !throttled.contains(&(&message.destination, message.connection))
         });
         let mut shards = BTreeMap::<_, Vec<_>>::new();

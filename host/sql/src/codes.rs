@@ -247,6 +247,12 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             OR coalesce(error, '') = 'the flow aborted the request, which may have taken effect' \
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
     ),
+    // The size of the body of a `step`. See `store::flows::request_parts`.
+    (
+        "request_bytes",
+        "(CASE WHEN kind = {step_request} AND answer_status IS NOT NULL THEN answer_status \
+            ELSE length(request_body) END)",
+    ),
     // The start of the first failed attempt of a `message` that is being retried. See `NOT_RETRIED`.
     ("retried_since", "(CASE WHEN failing_since < {held_from} THEN failing_since END)"),
     // Whether a row of `work_item` is a child for which its parent still waits.

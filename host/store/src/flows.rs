@@ -20,6 +20,7 @@ pub(crate) mod logs;
 pub(crate) mod passed_runs;
 pub(crate) mod records;
 mod redraws;
+mod request_parts;
 pub(crate) mod resume;
 pub(crate) mod runs;
 pub(crate) mod schedules;

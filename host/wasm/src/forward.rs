@@ -7,15 +7,15 @@ use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::header::Header;
 use forebay_core::model::message::limits::{HEADERS_MAX, check_received_header};
-use forebay_core::model::message::{MESSAGE_BYTES_MAX, TYPE_HEADER, type_header};
+use forebay_core::model::message::{BODY_BYTES_MAX, TYPE_HEADER, type_header};
 use forebay_core::model::pack::{Forward, Manifest, Ordering};
 use forebay_core::model::time::Due;
 
 use super::output::bad_output;
 use super::{EmittedMessage, FlowOutput, RunOutcome};
 
-/// Largest body that can be forwarded. The rest of the message size limit is left for headers.
-pub const FORWARD_BYTES_MAX: usize = MESSAGE_BYTES_MAX as usize - (1 << 20);
+/// Largest body that can be forwarded.
+pub const FORWARD_BYTES_MAX: usize = BODY_BYTES_MAX;
 
 /// Returns one message per destination, unless the event's type is filtered out.
 pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Result<RunOutcome, Failure> {

@@ -67,6 +67,15 @@ pub const PAGE_STEPS: u32 = 256;
 /// A page includes an outcome only if it has at most this many bytes. Larger ones are read when the flow needs them.
 pub const PAGE_OUTCOME_BYTES_MAX: u64 = 8 * 1_024;
 
+/// The most that a step's row holds of its request and response bodies together. TiDB limits a row to 6 MiB.
+const ROW_BYTES_MAX: u64 = 5 << 20;
+
+/// Returns `true` if a step's row can hold `body` and its response. A larger request is stored in parts, and is always
+/// queued as a message.
+pub fn fits_row(body: &[u8], response_bytes_max: u64) -> bool {
+    body.len() as u64 + response_bytes_max <= ROW_BYTES_MAX
+}
+
 /// Approximate size of a stored attachment.
 const ATTACHMENT_BYTES: usize = 96;
 
@@ -220,6 +229,8 @@ pub struct JournalUpdate {
     pub truncate: Option<u32>,
     /// Steps to insert or replace.
     pub steps: Vec<Step>,
+    /// The room that their rows must leave for a response. See [`fits_row`].
+    pub response_bytes_max: u64,
     /// The inherited steps that an operator's replay has decided not to reuse, but whose replacements exceed the number
     /// of steps that one transaction stores. Their old rows stay until later updates overwrite them.
     pub deferred: DeferredSteps,

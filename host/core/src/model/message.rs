@@ -52,6 +52,9 @@ use crate::named_enum;
 /// Maximum message size in bytes. Also the upper bound of a pack's total output limit.
 pub const MESSAGE_BYTES_MAX: u32 = 64 << 20;
 
+/// Largest body that can be sent. The rest of [`MESSAGE_BYTES_MAX`] is left for headers.
+pub const BODY_BYTES_MAX: usize = MESSAGE_BYTES_MAX as usize - (1 << 20);
+
 /// Header that carries the type of a message.
 pub const TYPE_HEADER: &str = "forebay-event-type";
 

@@ -10,8 +10,9 @@
 use std::collections::BTreeSet;
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_sql::{ReadBatch, SqlError, columns, query};
+use forebay_sql::{Query, ReadBatch, SqlError, columns, query};
 
+use super::request_parts;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
@@ -22,7 +23,7 @@ const PAGE_ROWS: usize = 1_024;
 const PAGE_BYTES: u64 = 8 << 20;
 /// A journal with more steps than this is long.
 const SHORT_STEPS_MAX: u32 = 64;
-/// So is one that is larger than this.
+/// So is one that is larger than this, which includes any that has [`request_parts`].
 const SHORT_BYTES_MAX: u64 = 1 << 20;
 
 const HAS_STEP: &str = "SELECT work_item_id FROM {batch} {join} step ON work_item_id = :id AND number = :number";
@@ -50,7 +51,7 @@ const LOCK_DELETED: &str = "
     SELECT work_item_id, kept_step FROM {batch} {join} deleted_journal ON work_item_id = :id FOR UPDATE OF deleted_journal";
 
 const SIZES: &str = "
-    SELECT number, length(request_body) + outcome_bytes AS bytes FROM step
+    SELECT number, {request_bytes} + outcome_bytes AS bytes FROM step
     WHERE work_item_id = :id AND number <> :kept_step ORDER BY number LIMIT :limit";
 
 const DELETE_PAGE: &str = "DELETE FROM step WHERE work_item_id = :id AND number <= :last AND number <> :kept_step";
@@ -131,14 +132,19 @@ async fn delete_page(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) -> Result<(
         for &(number, bytes) in &sizes {
             total += bytes;
             if total >= PAGE_BYTES {
-                connection.buffer(query!(DELETE_PAGE, id, last = number, kept_step));
+                connection.buffer(delete_through(id, number, kept_step));
                 return Ok(());
             }
         }
-        connection.buffer(sizes.last().map(|&(last, _)| query!(DELETE_PAGE, id, last, kept_step)));
+        connection.buffer(sizes.last().into_iter().flat_map(|&(last, _)| delete_through(id, last, kept_step)));
         if sizes.len() < PAGE_ROWS {
             connection.buffer(query!(UNLIST, work_item_id = id));
         }
     }
     Ok(())
+}
+
+/// Returns the writes that delete the steps up to `last`, apart from `kept_step`, which is never a request.
+fn delete_through(id: WorkItemId, last: u32, kept_step: i64) -> [Query; 2] {
+    [query!(DELETE_PAGE, id, last, kept_step), request_parts::delete(id, 0..last + 1)]
 }

@@ -10,6 +10,7 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Lock, SqlError, columns, query, row_struct};
 
+use super::request_parts;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
@@ -32,7 +33,7 @@ const PROGRESS: &str = "
 const SET_PROGRESS: &str = "UPDATE work_item SET uncopied_step = :uncopied_step WHERE id = :id";
 
 const SIZES: &str = "
-    SELECT number, length(request_body) + outcome_bytes AS bytes FROM step
+    SELECT number, {request_bytes} + outcome_bytes AS bytes FROM step
     WHERE work_item_id = :parent AND number >= :start AND number < :end ORDER BY number LIMIT :limit";
 
 /// The literals reset `retries` and set `inherited`.
@@ -93,6 +94,9 @@ pub(crate) fn begin(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
             tx.effects.copied_steps += count;
             tx.effects.copied_bytes += bytes;
             tx.connection.buffer(query!(COPY, parent, child, start = 0_u32, end = steps));
+            if bytes > request_parts::PART_BYTES as u64 {
+                tx.connection.buffer(request_parts::copy(parent, child, 0..steps));
+            }
             uncopied_step = None;
         }
         updates.push(query!(BEGIN, id = child, steps, bytes, has_timers, began_at, same_writes_below, uncopied_step));
@@ -138,6 +142,7 @@ async fn copy_page(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, Sql
         }
     }
     tx.connection.buffer(end.map(|end| query!(COPY, parent, child = id, start, end)));
+    tx.connection.buffer(end.map(|end| request_parts::copy(parent, id, start..end)));
     tx.connection.buffer(query!(SET_PROGRESS, id, uncopied_step = end));
     Ok(end.is_some())
 }

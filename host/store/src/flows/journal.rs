@@ -13,6 +13,7 @@
 //! a message would need if it fails.
 //!
 //! A step that has a message keeps its own copy of the request, because the message may be deleted before the WorkItem.
+//! A large body is kept in [`request_parts`].
 //! `work_item.journal_bytes` is nonzero exactly if the item has steps, so a claim reveals whether to load them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -28,7 +29,7 @@ use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{
     Amendments, Finished, JournalHead, JournalUpdate, NOT_IN_FLIGHT, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception,
-    RecordedInput, Step, StepEntry, StepOutcome, outcome_bytes,
+    RecordedInput, Step, StepEntry, StepOutcome, fits_row, outcome_bytes,
 };
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::reading::RecordedReads;
@@ -39,15 +40,17 @@ use forebay_core::model::step::{
 };
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_core::model::work_item::WorkState;
-use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
+use forebay_sql::{
+    Connection, Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query,
+};
 
-use super::FlowQuery;
 use super::direct::decode_epoch;
+use super::{FlowQuery, request_parts};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
 
-pub(crate) const STEPS: &str = "
+const STEPS: &str = "
     SELECT number, retries, inherited, started_after, completion, received_at, elapsed_ms, message_id, idempotency_key,
         kind, is_shielded, started_at, sent_at, target,
         method, path, delay_ms, due_at, answer_status, content_type, request_headers, request_body, report_uncertain,
@@ -148,7 +151,7 @@ pub(crate) const SET_POSITION: &str = "
 
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
-pub(crate) const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
+const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
 const SET_DEFERRALS: &str = "UPDATE flow_input SET deferrals = :deferrals WHERE work_item_id = :id";
 
@@ -296,14 +299,37 @@ impl Journals<'_> {
         self.store.query_optional(query!(STATE_IN_EPOCH, id, epoch)).await
     }
 
-    /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.
+    /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have many megabytes.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
     pub async fn steps(self, id: WorkItemId, numbers: Range<u32>) -> Result<Vec<Step>, StoreError> {
-        self.store.query_all(query!(STEPS, id, start = numbers.start, end = numbers.end)).await
+        Ok(read_steps(&mut self.store.read_connection().await?.connection(), id, numbers).await?)
     }
+}
+
+/// Returns the steps `numbers` in order, with their whole bodies.
+pub(super) async fn read_steps(
+    connection: &mut Connection<'_>,
+    id: WorkItemId,
+    numbers: Range<u32>,
+) -> Result<Vec<Step>, SqlError> {
+    let rows = connection.query(query!(STEPS, id, start = numbers.start, end = numbers.end)).await?;
+    let rows: Vec<(Step, Option<u32>)> = rows.all(|row| Ok((row.read()?, row.get("answer_status")?)))?;
+    let mut steps = Vec::with_capacity(rows.len());
+    for (mut step, length) in rows {
+        if let (Operation::Request(request), Some(length)) = (&mut step.operation, length) {
+            request.body = request_parts::read(connection, id, step.number, length as usize).await?;
+        }
+        steps.push(step);
+    }
+    Ok(steps)
+}
+
+/// Returns the writes that delete the steps from `length` on.
+pub(super) fn truncate(id: WorkItemId, length: u32) -> [Query; 2] {
+    [query!(TRUNCATE, id, length), request_parts::delete(id, length..u32::MAX)]
 }
 
 fn page(id: WorkItemId, start: u32) -> Query {
@@ -350,6 +376,7 @@ pub(super) fn write(
     mut admissions: Admissions,
 ) {
     let mut steps = Vec::new();
+    let mut parts = Vec::new();
     let mut receptions = BTreeMap::new();
     let mut afterwards = Vec::new();
     for (id, update) in updates {
@@ -360,13 +387,20 @@ pub(super) fn write(
         }
         let retries = update.steps.iter().filter(|step| step.retries > 0);
         afterwards.extend(retries.map(|step| query!(MARK_CHANGED, id, number = step.number)));
-        tx.connection.buffer(update.truncate.map(|length| query!(TRUNCATE, id, length)));
+        tx.connection.buffer(update.truncate.into_iter().flat_map(|length| truncate(id, length)));
         // Only a retry, or a step that takes the place of an inherited one, can have a row already.
         let replacing = update.steps.iter().filter(|step| step.retries > 0 || update.truncate.is_some());
-        tx.connection.buffer(replacing.map(|step| query!(DELETE_STEP, id, number = step.number)));
+        tx.connection.buffer(replacing.clone().map(|step| query!(DELETE_STEP, id, number = step.number)));
+        tx.connection.buffer(replacing.map(|step| request_parts::delete(id, step.number..step.number + 1)));
         for step in update.steps {
             let admission = admissions.remove(&step.message);
-            steps.push(insert_step(id, admission, step));
+            let large = step.operation.request().filter(|request| !fits_row(&request.body, update.response_bytes_max));
+            if let Some(request) = large {
+                assert!(admission.is_none(), "a direct attempt needs the whole request in its row");
+                parts.extend(request_parts::insert(id, step.number, &request.body));
+            }
+            let parts_bytes = large.map(|request| request.body.len() as u64);
+            steps.push(insert_step(id, admission, step, parts_bytes));
         }
         receptions.extend(update.receptions.into_iter().map(|(number, reception)| ((id, number), reception)));
     }
@@ -384,6 +418,7 @@ pub(super) fn write(
         query!(SET_POSITION, id, number, completion, received_at, elapsed_ms)
     }));
     tx.connection.buffer(steps);
+    tx.connection.buffer(parts);
     tx.connection.buffer(afterwards);
 }
 
@@ -432,14 +467,21 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
     Ok((row.get("id")?, JournalHead { input, began_at, readings, handled, last_write, amendments, steps: Vec::new() }))
 }
 
-fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, step: Step) -> Query {
+/// `parts_bytes` is the size of the step's body, if that is stored in parts.
+fn insert_step(
+    work_item_id: WorkItemId,
+    admission: Option<DirectAdmission>,
+    step: Step,
+    parts_bytes: Option<u64>,
+) -> Query {
     let sent_at = admission.as_ref().map(|admission| admission.at).or(step.sent_at);
     let (admitted, message) = admission.map(|admission| (admission.epoch, admission.message)).unzip();
     let call = message.as_ref().and_then(|message| message.step.as_ref());
     let operation = &step.operation;
     let request = step.operation.request();
     let due_at = if let Some(Due::At(at)) = operation.due() { Some(at) } else { None };
-    let answer_status = if let Operation::Respond(response) = operation { Some(response.status) } else { None };
+    let answer_status =
+        if let Operation::Respond(response) = operation { Some(u64::from(response.status)) } else { parts_bytes };
     // A child stores the connection that it names as a request does.
     let mut child_options = RequestOptions::default();
     if let (None, Some(selector)) = (request, operation.connection()) {
@@ -475,7 +517,7 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, ste
         answer_status = answer_status.or(outcome.counts_as),
         content_type = request.map_or("", |request| &request.content_type),
         request_headers = operation.headers(),
-        request_body = operation.body(),
+        request_body = if parts_bytes.is_some() { b"".as_slice() } else { operation.body() },
         report_uncertain = request.is_some_and(|request| request.report_uncertain),
         request_options = request.map_or(&child_options, |request| &request.options).unless_default(),
         finished_at,

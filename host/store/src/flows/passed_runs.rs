@@ -49,7 +49,7 @@ const CLAIMED: &str = "
     SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND state = {processing}";
 
 const WRITES: &str = "
-    SELECT work_item_id, number, length(request_body) AS body_bytes FROM step
+    SELECT work_item_id, number, {request_bytes} AS body_bytes FROM step
     WHERE work_item_id = :id AND is_write = 1 AND (finished_at IS NULL OR {has_written}) {union_all}";
 
 row_struct! {

@@ -93,7 +93,7 @@ pub(crate) const CHILD: &str = "
     WHERE event.id = :id {union_all}";
 
 const SIZES: &str = "
-    SELECT outcome_bytes + length(request_headers) + length(request_body) AS bytes
+    SELECT outcome_bytes + length(request_headers) + {request_bytes} AS bytes
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
 /// The steps that a [`select`] returns.

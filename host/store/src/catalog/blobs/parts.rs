@@ -1,6 +1,6 @@
 //! The contents of the blobs that are kept in the database instead of the object store (BLB-6, BLB-10).
 //!
-//! They share `component_chunk` with the components of packs, since both are immutable values that are too large for a
+//! They share `component_chunk` with the components of packs and large requests, since all are immutable values that are too large for a
 //! row. A part's `digest` is its blob's ID, padded with zeros, and its `position` is its offset in the blob.
 //!
 //! Invariants:

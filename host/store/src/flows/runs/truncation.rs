@@ -31,14 +31,14 @@ use super::signals::Rendezvous;
 use super::wind_down::TRY_LOCK_MESSAGE;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
-use crate::flows::journal::{STEPS, TRUNCATE};
+use crate::flows::journal::{read_steps, truncate};
 use crate::handles::Journals;
 
 /// Measures the tail, and finds its first write that may have taken effect. That includes a response to the run's
 /// webhook, and a writing request with a 5xx status or none, unless the host has refused to send it. An operator who
 /// replays one run can decide to repeat such a request, but a drain moves many runs without a decision about each.
 const TAIL: &str = "
-    SELECT count(*) AS steps, coalesce(sum(length(request_body)), 0) AS request_bytes,
+    SELECT count(*) AS steps, coalesce(sum({request_bytes}), 0) AS request_bytes,
         coalesce(sum(outcome_bytes), 0) AS outcome_bytes,
         min(CASE WHEN {has_written} OR kind = {step_respond} OR kind = {step_request} AND is_write = 1
             AND coalesce(status, 500) >= 500 AND coalesce(error_kind, '') <> 'refused' THEN number END) AS first_write
@@ -198,7 +198,7 @@ impl Truncation<'_> {
         if !is_safe && !self.allows_repeats {
             return Ok(false);
         }
-        let steps: Vec<Step> = tx.connection.query_all(query!(STEPS, id, start = keep.steps, end = u32::MAX)).await?;
+        let steps = read_steps(&mut tx.connection, id, keep.steps..u32::MAX).await?;
         if !abandon_requests(tx, &steps, now).await? {
             return Ok(false);
         }
@@ -220,7 +220,7 @@ impl Truncation<'_> {
         let bytes = removed.saturating_sub(u64::from(keep.steps == 0));
         // The journal counts towards the tenant's storage quota.
         tx.usage.add(self.tenant, -Usage::bytes(bytes));
-        tx.connection.buffer(query!(TRUNCATE, id, length = keep.steps));
+        tx.connection.buffer(truncate(id, keep.steps));
         tx.connection.buffer(query!(UNRECEIVE, id, completions));
         tx.connection.buffer(query!(SHRINK, id, bytes, steps = keep.steps));
         // Other runs may wait for the signals that this one has given back.

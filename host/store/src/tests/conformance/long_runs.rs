@@ -2,7 +2,7 @@
 
 use forebay_core::model::journal::{JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception, Step};
 use forebay_core::model::run_log::{LogLevel, RunLog};
-use forebay_core::model::step::StepResponse;
+use forebay_core::model::step::{StepRequest, StepResponse};
 
 use super::direct::Resident;
 use super::execution::{Execution, run_with, send_signal, spawn, wait_for};
@@ -139,6 +139,43 @@ async fn long_journals_are_copied_and_deleted_in_pages() {
         assert!(before - left <= 1_024);
     }
     assert_eq!(left, 0);
+}
+
+// STP-6, STP-7, RET-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn large_request_is_copied_and_deleted_with_its_step() {
+    let fixture = start().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    let parts = "SELECT count(*) FROM component_chunk WHERE position > 4095";
+    let mut steps = Vec::from_iter((0..3).map(|number| finished_step(&fixture, number, 1)));
+    let body = Vec::from_iter((0..=5_u32 << 20).map(|index| (index % 251) as u8));
+    steps[1].operation = StepRequest { body: body.into(), ..request() }.into();
+    fixture.deliver("large", None).await;
+    let update = JournalUpdate { steps: steps.clone(), bytes: 5 << 20, ..JournalUpdate::default() };
+    let id = fixture.finish_next(wait(None, update, Vec::new())).await.id;
+    assert!(fixture.store.journals().steps(id, 0..3).await.unwrap() == steps);
+    assert_eq!((fixture.store.journals().step_page(id, 0).await.unwrap().len(), raw.count(parts).await), (2, 6));
+
+    mark_dead(&fixture).await;
+    let replay = fixture.replay_request(id);
+    let child = replay.child;
+    fixture.store.work().replay(vec![replay]).await.unwrap();
+    assert!(fixture.store.journals().steps(child, 1..2).await.unwrap()[0].operation == steps[1].operation);
+    assert_eq!(raw.count(parts).await, 12);
+    let truncation = JournalUpdate { truncate: Some(1), ..JournalUpdate::default() };
+    fixture.finish_next(wait(None, truncation, Vec::new())).await;
+    assert_eq!(raw.count(parts).await, 6);
+
+    mark_dead(&fixture).await;
+    // The newest replay is never deleted.
+    let (_, newest) = fixture.deliver("newest", None).await;
+    fixture.drain().await;
+    fixture.replay_first(newest).await;
+    fixture.drain().await;
+    purge_everything(&fixture).await;
+    while fixture.store.journals().purge(1).await.unwrap() {}
+    assert_eq!(raw.count(parts).await, 0);
 }
 
 // STP-13

@@ -2,12 +2,11 @@
 
 use super::{Cursor, Origin};
 use crate::model::failure::{Failure, FailureClass};
-use crate::model::journal::StepContext;
+use crate::model::journal::{StepContext, fits_row};
+use crate::model::message::BODY_BYTES_MAX;
 use crate::model::pack::GuestLimits;
 use crate::model::step::{Operation, StepKind};
 
-/// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.
-const STEP_BYTES_MAX: u64 = 5 << 20;
 /// Number of segments (the code between two completions) in which a cancelled flow may start steps that are refused. A
 /// flow that catches every error in a loop would otherwise never end.
 const REFUSED_SEGMENTS_MAX: u32 = 100;
@@ -33,11 +32,12 @@ impl Cursor {
         if self.has_responded && operation.kind() == StepKind::Respond {
             return Err(Failure::new(FailureClass::BadOutput, "the flow has already responded"));
         }
-        let body_max = STEP_BYTES_MAX.saturating_sub(limits.response_bytes);
-        if operation.body().len() as u64 > body_max {
-            return Err(limit(format!(
-                "the body of step {number} exceeds {body_max} bytes: 5 MiB less `limits.response_kib`"
-            )));
+        let body = operation.body();
+        if body.len() > BODY_BYTES_MAX {
+            return Err(limit(format!("the body of step {number} exceeds {BODY_BYTES_MAX} bytes: send it as a blob")));
+        }
+        if operation.kind() != StepKind::Request && !fits_row(body, limits.response_bytes) {
+            return Err(limit(format!("the body of step {number} exceeds 5 MiB less `limits.response_kib`")));
         }
         check_size(self.total_bytes, limits)
     }
