@@ -28,7 +28,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::{self, HostPattern};
 use forebay_platform::outbound::{BodyError, DecodedBody, USER_AGENT};
 use forebay_platform::semaphore::FairPermit;
-use http::{HeaderMap, Method, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 
 use crate::access::{Access, Masking};
 
@@ -241,6 +241,12 @@ fn headers_for(hop: &Hop, own: &HeaderMap, destination: &HttpTarget, access: &Ac
         }
         access.authenticate(&mut headers);
     }
+    // These are the defaults of Node.js, without which some firewalls refuse a request. `br` would need a large window.
+    headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static("*/*"));
+    // A range, and the length that `HEAD` reports, would be those of the compressed body.
+    let codings =
+        if hop.method == Method::HEAD || headers.contains_key(header::RANGE) { "identity" } else { "gzip, deflate" };
+    headers.entry(header::ACCEPT_ENCODING).or_insert(HeaderValue::from_static(codings));
     headers
 }
 

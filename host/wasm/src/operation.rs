@@ -8,6 +8,7 @@
 //! name and key, and a *callback* is a secret URL whose request arrives as such a signal. A *blob* is a response body
 //! that is kept in the object store, and an *attachment* inserts a range of one into the body of a request.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -269,6 +270,10 @@ fn validate_target(
     let invalid = |problem: String| invalid_request(named.as_ref(), "", &problem);
     check_url_length(named.as_ref(), &path)?;
     if named.is_some() && !url::is_absolute(&path) {
+        if let Cow::Owned(escaped) = url::escape(&path) {
+            path = escaped;
+            check_url_length(named.as_ref(), &path)?;
+        }
         url::check_path(&path).map_err(|error| invalid(format!("is invalid: {error}")))?;
         return Ok((named, path));
     }

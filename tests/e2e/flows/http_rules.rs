@@ -115,6 +115,27 @@ impl HttpEnv {
     }
 }
 
+// HTP-3
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_have_the_defaults_of_node() -> anyhow::Result<()> {
+    let env = TestEnv::start("").await?;
+    let own = json!({"accept": "text/csv", "accept-encoding": "br"});
+    let ops = json!([
+        call("/Zoë a/ok?q=\"b c\""),
+        with(call("/ok"), "method", "HEAD"),
+        with(call("/ok"), "headers", json!({"range": "bytes=0-1"})),
+        with(call("/ok"), "headers", own),
+    ]);
+    env.run("k", ops).await?;
+    let requests = env.requests.lock();
+    let sent = Vec::from_iter(
+        requests.iter().map(|sent| ["accept", "accept-encoding"].map(|name| sent.headers[name].to_str().unwrap())),
+    );
+    assert_eq!(sent, [["*/*", "gzip, deflate"], ["*/*", "identity"], ["*/*", "identity"], ["text/csv", "br"]]);
+    assert_eq!((&*requests[0].path, requests[0].query.as_deref()), ("/api/Zo%C3%AB%20a/ok", Some("q=%22b%20c%22")));
+    Ok(())
+}
+
 // HTP-1, HTP-2, CRD-3
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_of_the_host_leaves_the_base_url() -> anyhow::Result<()> {
@@ -137,7 +158,7 @@ async fn nothing_of_the_host_leaves_the_base_url() -> anyhow::Result<()> {
     assert_eq!(requests.len(), 2 * outside.len() + 2);
     for request in requests {
         let names = BTreeSet::from_iter(request.headers.keys().map(HeaderName::as_str));
-        assert_eq!(names, BTreeSet::from(["host", "user-agent"]), "{}", request.path);
+        assert_eq!(names, BTreeSet::from(["accept", "accept-encoding", "host", "user-agent"]), "{}", request.path);
         assert!(!request.query.unwrap_or_default().contains("account"));
     }
 

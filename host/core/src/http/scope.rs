@@ -258,9 +258,10 @@ mod tests {
             (inside.url.to_string().as_str(), inside.is_outside),
             ("https://a.example/api/x?key=s%2B1&page=2", false)
         );
+        assert_eq!(scope.first(Method::GET, "http://a.example/api/x?page=2"), Ok(inside));
         for target in [
             "https://a.example:444/api/x",
-            "http://a.example/api/x",
+            "http://a.example:81/api/x",
             "https://a.example/api-admin",
             "https://a.example/api/%2e%2e/admin",
         ] {

@@ -7,8 +7,9 @@
 //! sandboxed code) adds a path and a query to that URL. It must not be able to leave the base path or override the
 //! base's parameters, however the receiving server parses the result.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::str::FromStr;
@@ -321,7 +322,10 @@ pub fn join(base: &Uri, path_and_query: &str) -> Result<Uri, PathError> {
         return Err(PathError::ReservedParameter);
     }
     let prefix = if path.is_empty() { base.path() } else { base.path().trim_end_matches('/') };
-    let joined = match (base_query, query) {
+    // `Uri` refuses these, which `fetch` would encode.
+    let path = escape_where(path, |byte| b"<>`".contains(&byte));
+    let query = escape_where(query, |byte| b"<>\"".contains(&byte));
+    let joined = match (base_query, &*query) {
         ("", "") => format!("{prefix}{path}"),
         (query, "") | ("", query) => format!("{prefix}{path}?{query}"),
         _ => format!("{prefix}{path}?{base_query}&{query}"),
@@ -343,8 +347,11 @@ pub fn is_absolute(path_or_url: &str) -> bool {
 /// This is the inverse of [`join`], for a URL that a guest may have taken from a response, such as the link to a next
 /// page. A parameter that repeats one of the base exactly is left out, because `join` adds it again. So is one that the
 /// host has masked in that response, to hide it from the guest (CRD-9).
+///
+/// An API behind a proxy often writes `http://` in such links. They count as below an HTTPS base, whose scheme and port
+/// `join` restores.
 pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
-    if !is_same_origin(base, url) {
+    if !is_same_origin(base, url) && !is_downgrade_of(base, url) {
         return None;
     }
     let path =
@@ -360,6 +367,35 @@ pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
     let query = Vec::from_iter(url.query().unwrap_or_default().split('&').filter(|pair| !is_fixed(pair))).join("&");
     let relative = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
     check_path(&relative).ok().map(|()| relative)
+}
+
+/// Returns `true` if `url` has the host and port of an HTTPS `base`, or like it names no port, but the scheme `http`.
+fn is_downgrade_of(base: &Uri, url: &Uri) -> bool {
+    (base.scheme(), url.scheme()) == (Some(&Scheme::HTTPS), Some(&Scheme::HTTP))
+        && Host::from_url(base).is_ok_and(|host| Ok(host) == Host::from_url(url))
+        && (port_or_default(base) == port_or_default(url)
+            || unusual_port(base).is_none() && unusual_port(url).is_none())
+}
+
+/// Percent-encodes the spaces and non-ASCII characters of a path and query, as `fetch` does.
+pub fn escape(path_and_query: &str) -> Cow<'_, str> {
+    escape_where(path_and_query, |byte| byte == b' ' || !byte.is_ascii())
+}
+
+/// `is_escaped` must cover any non-ASCII bytes of `text`.
+fn escape_where(text: &str, is_escaped: impl Fn(u8) -> bool) -> Cow<'_, str> {
+    if !text.bytes().any(&is_escaped) {
+        return text.into();
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if is_escaped(byte) {
+            _ = write!(escaped, "%{byte:02X}");
+        } else {
+            escaped.push(char::from(byte));
+        }
+    }
+    escaped.into()
 }
 
 fn split_query(path_and_query: &str) -> (&str, &str) {
@@ -471,6 +507,7 @@ mod tests {
             ("/api/", "?x=..", "/api/?x=.."),
             ("/api/", "/group%2Fproject/a...b/.github", "/api/group%2Fproject/a...b/.github"),
             ("/api?account=1", "/v1?x=1", "/api/v1?account=1&x=1"),
+            ("/", "/<a>`?q=\"b\"&n<3", "/%3Ca%3E%60?q=%22b%22&n%3C3"),
         ] {
             let base = parse(&format!("https://a.example{base}")).unwrap();
             assert_eq!(join(&base, path).unwrap().to_string(), format!("https://a.example{expected}"));
@@ -485,13 +522,16 @@ mod tests {
         for (url, expected) in [
             ("https://a.example/api", ""),
             ("https://A.example:443/api/", "/"),
+            ("http://a.example/api/v1?page=2", "/v1?page=2"),
+            ("http://A.example:443/api", ""),
             ("https://a.example/api/v1?page=2&key=secret", "/v1?page=2"),
             ("https://a.example/api/v1?**********&page=2", "/v1?page=2"),
         ] {
             assert_eq!(relative(url).as_deref(), Some(expected), "{url}");
         }
         for url in [
-            "http://a.example/api",
+            "http://a.example:81/api",
+            "http://b.example/api",
             "https://a.example:444/api",
             "https://a.example.b.example/api",
             "https://a.example/api-admin",
@@ -501,6 +541,13 @@ mod tests {
             "https://a.example/api//b.example",
         ] {
             assert_eq!(relative(url), None, "{url}");
+        }
+        for (base, url, is_below) in [
+            ("https://a.example:8443", "http://a.example:8443/x", true),
+            ("https://a.example:8443", "http://a.example/x", false),
+            ("http://a.example", "https://a.example/x", false),
+        ] {
+            assert_eq!(relative_to(&parse(base).unwrap(), &parse(url).unwrap()).is_some(), is_below, "{url}");
         }
     }
 

@@ -89,6 +89,8 @@ pub fn map<'a>(
 ) -> Option<(&'a DestinationName, String)> {
     let url = url::parse(url).ok()?;
     let bases = candidates(declared, named).filter_map(|declared| Some((&declared.name, declared.url.as_ref()?)));
+    // A link that says `http://` is left to `resolve`, because journals have it as an absolute URL.
+    let bases = bases.filter(|(_, base)| is_same_origin(base, &url));
     let above = bases.filter_map(|(name, base)| Some((depth(base), name, relative_to(base, &url)?)));
     above.max_by_key(|(depth, ..)| *depth).map(|(_, name, path)| (name, path))
 }
@@ -110,8 +112,10 @@ pub fn resolve<'a>(
     let origin = url::origin(&url);
     let bases = |name: &'a DestinationName| base_urls.iter().filter(move |(own, _)| own == name).map(|(_, base)| base);
     let mut above = Vec::new();
-    for DeclaredDestination { name, .. } in candidates(declared, named) {
-        let closest = bases(name).filter(|base| relative_to(base, &url).is_some()).map(depth).max();
+    for DeclaredDestination { name, url: public, .. } in candidates(declared, named) {
+        // The manifest's URL matters only for a link that says `http://`, where a base with that scheme is closer.
+        let covering = bases(name).chain(public).filter(|base| relative_to(base, &url).is_some());
+        let closest = covering.map(|base| (is_same_origin(base, &url), depth(base))).max();
         above.extend(closest.map(|depth| (depth, name)));
     }
     above.sort_by_key(|(depth, _)| *depth);
@@ -221,7 +225,7 @@ mod tests {
     #[test]
     fn similar_urls_are_not_mapped() {
         for url in [
-            "http://api.example/",
+            "http://api.example:8080/",
             "https://api.example:8443/",
             "https://api.example./",
             "https://api.example.evil.example/",
@@ -252,6 +256,20 @@ mod tests {
             (Some("shop"), "https://a.cdn.example/file", "shop"),
         ] {
             assert_eq!(resolved(&bases, named, url).as_deref(), Ok(expected), "{url}");
+        }
+    }
+
+    // URL-1
+    #[test]
+    fn http_link_of_an_https_api_stays_absolute_and_belongs_to_it() {
+        assert_eq!(mapped(None, "http://api.example/items?page=2"), None);
+        let bases = [("shop", "https://shop.example/v1"), ("admin", "http://shop.example/v1/admin")];
+        for (url, expected) in [
+            ("http://api.example/items?page=2", "api"),
+            ("http://shop.example/v1/orders", "shop"),
+            ("http://shop.example/v1/admin/users", "admin"),
+        ] {
+            assert_eq!(resolved(&bases, None, url).as_deref(), Ok(expected), "{url}");
         }
     }
 

@@ -40,7 +40,8 @@ const CONTENT_SHA256: &str = "x-amz-content-sha256";
 const SIGNATURE_HEADERS: [&str; 5] =
     ["authorization", "x-amz-date", "x-amz-security-token", "x-amz-region-set", CONTENT_SHA256];
 /// Headers that proxies may change.
-const UNSIGNED_HEADERS: [&str; 5] = ["baggage", "traceparent", "tracestate", "user-agent", "x-amzn-trace-id"];
+const UNSIGNED_HEADERS: [&str; 7] =
+    ["accept", "accept-encoding", "baggage", "traceparent", "tracestate", "user-agent", "x-amzn-trace-id"];
 /// The bytes that are percent-encoded in a canonical request.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');

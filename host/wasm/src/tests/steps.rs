@@ -264,7 +264,7 @@ async fn steps_and_state_are_validated() {
         "/..%2fa",
         "/..;/",
         "/a\\b",
-        "/a b",
+        "/a\tb",
         "/#",
     ] {
         TestFlow::scripted(&generation, json!([call(path)])).assert_fails("path").await;

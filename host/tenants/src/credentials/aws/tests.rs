@@ -104,8 +104,8 @@ fn what_cannot_be_signed_is_an_error() {
     }
     assert!(sign(&format!("{S3}?{}", "%FF".repeat(5_400)), &[], SignedBody::Streamed).is_ok());
     let (signer, mut hop) = prepare(json!({}), Method::GET, S3);
-    let mut headers = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_bytes(b"\xff").unwrap())]);
-    assert!(signer.sign(&mut hop, &mut headers, SignedBody::Streamed).unwrap_err().to_string().contains("`accept`"));
+    let mut headers = HeaderMap::from_iter([(header::RANGE, HeaderValue::from_bytes(b"\xff").unwrap())]);
+    assert!(signer.sign(&mut hop, &mut headers, SignedBody::Streamed).unwrap_err().to_string().contains("`range`"));
     let specs = [
         json!({"access_key_id": ""}),
         json!({"secret_access_key": "pasted with a space "}),
