@@ -44,9 +44,9 @@ export interface TimerQueue {
   arm(): bigint | null;
   /** A completion has arrived, and the timer that was passed to `next` has run for this long. */
   advance(elapsed: bigint): void;
-  /** If any timer would keep Node.js running, returns the time until the first timer, and a task that fires it. */
-  peek(): { delay: number; fire: Task } | undefined;
-  /** Describes the timers that would keep Node.js running. */
+  /** If any timer may still have work to do, returns the time until the first timer, and a task that fires it. */
+  peek(settledAt: number): { delay: number; fire: Task } | undefined;
+  /** Describes the timers that remain, apart from those of `AbortSignal.timeout`. */
   unfinished(): string[];
 }
 
@@ -466,7 +466,7 @@ export class Steps {
 
   /** Moves the clocks to the next timer or sleep, and returns a task that fires it. */
   #skipAhead(): Task | undefined {
-    let next = this.timers?.peek();
+    let next = this.timers?.peek(this.#lingersUntil - LINGER_MS);
     if (!next && !this.#waits?.size) return undefined;
     const now = this.now();
     for (const { promise, isSleep, deadline } of this.#waits?.values() ?? []) {

@@ -20,6 +20,11 @@ const BURST_MAX = 1_000;
 const IDLE_ALARMS_MAX = 1_000;
 /** The new timers that may fire after a cancellation, so that a client's retries end and the flow can compensate. */
 const CANCELLED_TIMERS_MAX = 100;
+/**
+ * How long a flow whose function has settled serves unreferenced timeouts. A library sends its queue from one, and
+ * relies on a server to live that long. A later one is more likely to poll or to clean up.
+ */
+const FLUSH_MS_MAX = 15_000;
 /** The longest delay of Node.js. A longer one takes several alarms, so that it need not be within the flow's age. */
 const ALARM_MS_MAX = 2 ** 31 - 1;
 /**
@@ -181,15 +186,16 @@ class Timers implements TimerQueue {
     return null;
   }
 
-  peek(): { delay: number; fire: Task } | undefined {
-    if (!this.#queue.some((timer) => timer.isReferenced && this.#mayFire(timer))) return undefined;
+  peek(settledAt: number): { delay: number; fire: Task } | undefined {
+    const mayFlush = (timer: Timer) => !timer.isObserved && timer.due <= settledAt + FLUSH_MS_MAX;
+    if (!this.#queue.some((timer) => (timer.isReferenced || mayFlush(timer)) && this.#mayFire(timer))) return undefined;
     const timer = this.#queue.find((timer) => this.#mayFire(timer))!;
     return { delay: Math.max(0, timer.due - this.#steps.time), fire: () => this.#fire(timer) };
   }
 
   unfinished(): string[] {
     const describe = ({ kind, delay }: Timer) => `${kind === "interval" ? "an interval" : "a timer"} of ${delay} ms`;
-    return this.#queue.filter((timer) => timer.isReferenced).map(describe);
+    return this.#queue.filter((timer) => !timer.isObserved).map(describe);
   }
 
   #mayFire(timer: Timer): boolean {

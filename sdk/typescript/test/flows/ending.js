@@ -125,13 +125,23 @@ test("what has only lost a race does not delay the end", async () => {
 test("one warning names what is left unfinished", async () => {
   const flow = (ctx) => {
     setTimeout(get, hours(1), "/late");
-    setTimeout(get, 1, "/unreferenced").unref();
+    setTimeout(get, minutes(6), "/unreferenced").unref();
     setInterval(get, 5, "/interval");
     ctx.sleep(days(1)).then(() => get("/slept"));
     ctx.waitFor("x", "k").then(() => get("/signalled"));
   };
-  const warnings = ["an interval of 5 ms, a timer of 3600000 ms, a sleep, a wait for `x`"];
+  const warnings = ["an interval of 5 ms, a timer of 360000 ms, a timer of 3600000 ms, a sleep, a wait for `x`"];
   assert.deepEqual(await observe(flow), ended("", 0, { warnings }));
+});
+
+// STP-12
+test("a queue behind an unreferenced timer is sent, or else named", async () => {
+  const queue = (set, ms) => () => void set(get, ms, "/batch").unref();
+  assert.deepEqual(await observe(queue(setTimeout, seconds(10))), ended("/batch", seconds(10) + 10));
+  assert.deepEqual(await observe(queue(setTimeout, seconds(30))), ended("", 0, { warnings: ["a timer of 30000 ms"] }));
+  assert.deepEqual(await observe(queue(setInterval, 500)), ended("", 0, { warnings: ["an interval of 500 ms"] }));
+  assert.deepEqual(await observe(() => void setTimeout(() => {}, seconds(10)).unref()), ended("", 0));
+  assert.deepEqual(await observe(() => void (AbortSignal.timeout(5).onabort = () => get("/late"))), ended("", 0));
 });
 
 // STP-12
