@@ -28,7 +28,7 @@ import { packages } from "./packages.js";
 import { featureSelector } from "./select.js";
 import { PAGE_LINES, mapStack } from "./stack.js";
 import { unitTests } from "./testing/plugin.js";
-import { TEXT_EXTENSIONS, rawImports } from "./text-files.js";
+import { decodedImports, rawImports } from "./text-files.js";
 import { ConfigError, hasClassicJsx, readProject } from "./tsconfig.js";
 import { missingMetadata, missingValues } from "./warnings.js";
 
@@ -179,13 +179,17 @@ const format = async (messages, kind) => (await formatMessages(messages, { kind 
  */
 function bundler({ plugins, ...options }) {
   const fixedOptions = {
-    plugins: [...plugins, ...(isTest ? [unitTests(tests)] : []), modules, rawImports, nodeModules, packages],
+    plugins: [
+      ...plugins,
+      ...(isTest ? [unitTests(tests)] : []),
+      ...[modules, rawImports, decodedImports, nodeModules, packages],
+    ],
     bundle: true,
     format: "esm",
     target: "es2023",
     // A file that a plugin resolves would be compiled without its tsconfig.json and package.json.
     alias: { "pack:entry": entry },
-    loader: { ".js": "jsx", ...Object.fromEntries(TEXT_EXTENSIONS.map((extension) => [`.${extension}`, "text"])) },
+    loader: { ".js": "jsx" },
     define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
     // Bundling renames a class or function whose name is taken, and errors often report theirs as their type.
     keepNames: true,

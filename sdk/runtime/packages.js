@@ -1,11 +1,15 @@
 // The esbuild plugin with the exceptions to the rule that `build.js` bundles an npm package as for a browser.
 
 import { createHash } from "node:crypto";
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync, readdirSync } from "node:fs";
 import { createRequire } from "node:module";
+import { dirname, join } from "node:path";
 
 /** Packages whose build for Node.js works, while that for browsers needs a DOM, or lacks `Buffer` or GitHub's keys. */
-const AS_FOR_NODE = ["@aws-sdk/xml-builder", "@azure/core-xml", "iconv-lite", "superagent", "universal-github-app-jwt"];
+const AS_FOR_NODE = [
+  ...["@aws-sdk/xml-builder", "@azure/core-xml", "@mixmark-io/domino", "iconv-lite", "superagent", "turndown"],
+  "universal-github-app-jwt",
+];
 
 /** The code of modules that would fail in a pack. */
 const REPLACEMENTS = {
@@ -41,6 +45,20 @@ function addJsonShortcut({ path }) {
   if (!JSON_WITH_BIGINT.includes(createHash("sha256").update(source).digest("hex"))) return undefined;
   // No line is added, so that stacks still match the file.
   return { contents: source.replace("let reviverFailed = false;", `$&${JSON_SHORTCUT.replaceAll("\n", "")}`) };
+}
+
+/**
+ * Registers the standard fonts in pdfkit's build for browsers, which leaves that to its user. Its build for Node.js
+ * reads them from files.
+ */
+function addStandardFonts({ path }) {
+  const source = readFileSync(path, "utf8");
+  const fonts = join(dirname(path), "standard-fonts");
+  if (!source.includes("const registerStdFonts") || !existsSync(fonts)) return undefined;
+  const files = readdirSync(fonts).filter((file) => file.endsWith(".mjs")).sort();
+  const imports = files.map((file, index) => `import standardFont${index} from "./standard-fonts/${file}";`);
+  const names = files.map((_, index) => `standardFont${index}`);
+  return { contents: `${source}\n${imports.join("")}registerStdFonts(${names.join()});` };
 }
 
 export const packages = {
@@ -79,5 +97,6 @@ export const packages = {
     }));
 
     onLoad({ filter: /\/json-with-bigint\.c?js$/ }, addJsonShortcut);
+    onLoad({ filter: /\/pdfkit\/js\/pdfkit\.browser\.mjs$/ }, addStandardFonts);
   },
 };

@@ -1,6 +1,7 @@
-// Lets a module import the text of a file, such as a prompt or a template.
+// Lets a module import the text of a file, such as a prompt or a template, as an editor has saved it.
 
-import { basename, dirname, relative } from "node:path";
+import { readFileSync } from "node:fs";
+import { basename, dirname, extname, relative } from "node:path";
 
 /** Files with these extensions are imported as strings. YAML is missing, because other bundlers parse it. */
 export const TEXT_EXTENSIONS =
@@ -19,5 +20,35 @@ export const rawImports = {
       contents: `export { default } from ${JSON.stringify(`./${basename(file)}`)} with { type: "text" };`,
       resolveDir: dirname(file),
     }));
+  },
+};
+
+/** Matches any file but a JavaScript or TypeScript module. esbuild's patterns have no negation. */
+const NOT_CODE = /([^sx]|[^jt]s|[^s]x|[^jt]sx)$/;
+
+function loaderOf({ path, with: { type } }) {
+  const extension = extname(path).slice(1);
+  return type ?? (TEXT_EXTENSIONS.includes(extension) ? "text" : extension);
+}
+
+/** Decodes text and JSON by their byte order mark, or else as UTF-8. esbuild would garble anything but UTF-8. */
+export const decodedImports = {
+  name: "decoded-imports",
+  setup({ onLoad }) {
+    onLoad({ filter: NOT_CODE, namespace: "file" }, (file) => {
+      const loader = loaderOf(file);
+      if (loader !== "text" && loader !== "json") return undefined;
+      const bytes = readFileSync(file.path);
+      const charset = { fffe: "utf-16le", feff: "utf-16be" }[bytes.toString("hex", 0, 2)] ?? "utf-8";
+      try {
+        const contents = new TextDecoder(charset, { fatal: true }).decode(bytes);
+        // UTF-16 without a mark, and UTF-32, decode to text that is full of NUL.
+        if (!contents.includes("\0")) return { contents, loader };
+      } catch (error) {
+        if (!(error instanceof TypeError)) throw error;
+      }
+      const text = `${relative(".", file.path)} is neither UTF-8 nor UTF-16 with a byte order mark: save it as UTF-8`;
+      return { errors: [{ text, location: { file: relative(".", file.path) } }] };
+    });
   },
 };

@@ -40,9 +40,17 @@ fn unpack(project: &str, root: &Path) -> PathBuf {
 
 /// Returns the pack, or else the output of the build. A successful build must have the expected warnings.
 fn try_build(project: &str) -> Result<PackFile, String> {
+    try_build_with(project, &[])
+}
+
+/// Like [`try_build`], with further `files` in the pack's directory.
+fn try_build_with(project: &str, files: &[(&str, Vec<u8>)]) -> Result<PackFile, String> {
     needs::declared("node");
     let root = tempfile::tempdir().unwrap();
     let dir = unpack(project, root.path());
+    for (name, bytes) in files {
+        fs::write(dir.join(name), bytes).unwrap();
+    }
     let tools = forebay_builder::testing::tools_directory();
     let options =
         PackBuildOptions { dir: &dir, output: None, target_directory: Some(&tools), checks: BuildChecks::Types };
@@ -103,6 +111,27 @@ mod slow {
     #[ignore = "needs node"]
     fn options_of_a_referenced_project_apply() {
         build(include_str!("projects/vite.txt"));
+    }
+
+    // GST-9
+    #[test]
+    #[ignore = "needs node"]
+    fn imported_text_is_decoded_or_refused() {
+        let utf16 = |text: &str, to_bytes: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(to_bytes));
+        let mut files = [
+            ("a.sql", utf16("\u{feff}Zoë", u16::to_le_bytes)),
+            ("b.txt", "\u{feff}Zoë".into()),
+            ("c.yaml", utf16("\u{feff}Zoë", u16::to_be_bytes)),
+            ("d.json", utf16("\u{feff}\"Zoë\"", u16::to_le_bytes)),
+            ("e.json", "\u{feff}\"Zoë\"".into()),
+        ];
+        let project = include_str!("projects/encodings.txt");
+        try_build_with(project, &files).unwrap_or_else(|log| panic!("{log}"));
+        for undecodable in [b"Zo\xeb".to_vec(), utf16("Zoe", u16::to_le_bytes)] {
+            files[0].1 = undecodable;
+            let log = try_build_with(project, &files).err().unwrap();
+            assert!(log.contains("a.sql is neither UTF-8 nor UTF-16"), "{log}");
+        }
     }
 
     #[test]
