@@ -112,8 +112,14 @@ Error.captureStackTrace = function capture(error, above = capture) {
   if (typeof error.stack === "string") error.stack = withMessage(error, error.stack);
 };
 
-// The engine calls this now and then, and passes the result on to the host.
-forebayEngine.locate = () => mapStack(stack.get.call(new Error()));
+// The engine calls `locate` now and then, and when it runs out of memory, and passes the result on to the host. A
+// native parser fills the memory with small blocks and makes no such call in between, so this needs room of its own.
+const reserve = { buffer: undefined };
+codec.reserveForReport = () => void (reserve.buffer ??= new ArrayBuffer(128 * 1024));
+forebayEngine.locate = () => {
+  reserve.buffer = undefined;
+  return mapStack(stack.get.call(new Error()));
+};
 
 Object.assign(globalThis, {
   Date: (Date.prototype.constructor = virtualDate(now)),

@@ -19,6 +19,7 @@ mod feed;
 mod forms;
 mod http_rules;
 mod keys;
+mod large;
 mod monitoring;
 mod notifications;
 mod presets;

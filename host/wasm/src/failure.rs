@@ -42,7 +42,9 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
                 Failure::new(FailureClass::Memory, format!("{}: {}", describe_denial(denial, limits), crash.message))
             }
             (Some(denial), None) => {
-                Failure::new(FailureClass::Memory, locate(&|stack| describe_denial(denial, limits) + stack))
+                // The top of the backtrace is always the allocator.
+                let frames = if state.frames.is_empty() { format_callers(error) } else { state.frames.clone() };
+                Failure::new(FailureClass::Memory, describe_denial(denial, limits) + &frames)
             }
             // A location in a library does not tell the author which of their own code has led there.
             (None, Some(crash)) if is_in_library(crash) => {
@@ -122,7 +124,10 @@ pub(super) fn describe_denial(denial: GrowthDenial, limits: &GuestLimits) -> Str
         GrowthDenial::Memory { requested } => {
             let allowed = limits.memory_bytes >> 20;
             let suggestion = requested.div_ceil(1 << 20).next_power_of_two().min(MEMORY_MIB_MAX);
-            format!("needs more than {allowed} MiB of memory (try `limits.memory_mib = {suggestion}`)")
+            // The default of `memory.guest_max_mib` is the same as that of a pack.
+            let is_above_default = (suggestion as u64) << 20 > GuestLimits::DEFAULT.memory_bytes;
+            let condition = if is_above_default { ", which the host's `memory.guest_max_mib` must allow" } else { "" };
+            format!("needs more than {allowed} MiB of memory (try `limits.memory_mib = {suggestion}`{condition})")
         }
         GrowthDenial::Table { requested } => {
             format!("requested a table of {requested} entries, which exceeds the host's limit")
@@ -168,9 +173,10 @@ fn is_in_library(crash: &Failure) -> bool {
         && location.is_none_or(|(root, _)| root.is_empty() || root == "library" || root.contains('.'))
 }
 
-/// Lists the functions that have led to a panic, without those of the standard library and the SDK.
+/// Lists the functions that have led to a trap, without those of the standard library, the SDK and the JavaScript engine.
 fn format_callers(error: &wasmtime::Error) -> String {
-    const HIDDEN: [&str; 5] = ["std::", "core::", "alloc::", "__rustc::", "forebay_sdk::"];
+    const HIDDEN: [&str; 8] =
+        ["std::", "core::", "alloc::", "dlmalloc::", "__rustc::", "forebay_sdk::", "forebay_engine::", "rquickjs"];
     let frames = error.downcast_ref::<WasmBacktrace>().map_or(&[][..], WasmBacktrace::frames);
     let names = frames.iter().filter_map(|frame| frame.func_name().map(demangle));
     let shown = names.filter(|name| {

@@ -46,6 +46,8 @@ use super::run::Segment;
 use super::waiting::WaitingCalls;
 use super::{BlobSource, GenerationError, GuestOptions, Invocation, LoadError, check, engine, forward, instance};
 
+/// The memory of a pack without a `limits.memory_mib`, however small the host's budget is.
+const DEFAULT_MEMORY_BYTES_MIN: u64 = 64 << 20;
 /// Fuel limit for a trial instantiation, roughly one second of CPU time.
 const TRIAL_FUEL_MAX: u64 = 1_000_000_000;
 /// How much of a guest's output the error of a trial instantiation includes.
@@ -65,6 +67,8 @@ struct SharedEngine {
     /// Permits for the pool's slots for trial instantiations.
     trials: Arc<Semaphore>,
     memory_bytes_max: u64,
+    /// The most that a pack without a `limits.memory_mib` gets.
+    default_memory_bytes_max: u64,
     instances_max: usize,
     /// Number of live [`LoadedGeneration`]s.
     loaded_generations: AtomicUsize,
@@ -101,6 +105,8 @@ impl GuestHost {
             compiler: Arc::new(Compiler::new(&pool.engine, &options.cache_dir, options.compile_limits, env)?),
             trials: Arc::new(Semaphore::new(engine::TRIALS_MAX as usize)),
             memory_bytes_max: options.memory_bytes_max,
+            // One guest may exceed the budget by its own limit, for which a small machine has no room.
+            default_memory_bytes_max: options.budget_bytes.max(DEFAULT_MEMORY_BYTES_MIN).min(options.memory_bytes_max),
             instances_max: options.instances_max as usize,
             loaded_generations: AtomicUsize::new(0),
             log_rates: Arc::default(),
@@ -143,12 +149,15 @@ impl GuestHost {
     pub async fn load(
         &self,
         number: GenerationNumber,
-        manifest: Arc<Manifest>,
+        mut manifest: Arc<Manifest>,
         component: Bytes,
     ) -> Result<Arc<LoadedGeneration>, GenerationError> {
         // A forwarding pack has no component. A built-in flow copies its events to its destinations.
         if manifest.forward.is_some() {
             return Ok(LoadedGeneration::new(Arc::clone(&self.shared), number, manifest, None, 0));
+        }
+        if manifest.limits.is_memory_default && manifest.limits.memory_bytes > self.shared.default_memory_bytes_max {
+            Arc::make_mut(&mut manifest).limits.memory_bytes = self.shared.default_memory_bytes_max;
         }
         self.shared.check_memory(&manifest)?;
         let compiled = self.shared.compiler.get_or_compile(component.clone()).await?;

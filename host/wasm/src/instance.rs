@@ -16,11 +16,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::progress::Progress;
 use forebay_core::model::reading::Reading;
+use forebay_core::model::step::Operation;
 use forebay_platform::env;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -28,7 +30,6 @@ use parking_lot::Mutex;
 use wasmtime::component::Linker;
 use wasmtime::{AsContextMut, StoreContextMut, Trap, WasmBacktrace};
 
-use crate::Invocation;
 use crate::blobs::{BlobAccess, blob_failure};
 use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment};
 use crate::contract::{PACKAGE, Stop, VERSION, lower_completion, lower_event, lower_readings, steps};
@@ -41,6 +42,7 @@ use crate::output::{FUTURE_MAX, bad_output, validate_result};
 use crate::run::{Command, Instance, Segment, SegmentEnd};
 use crate::step_state::{Mailbox, Pause, Resumption, StepState};
 use crate::syncs::OpenSyncs;
+use crate::{EmittedMessage, Invocation, RunOutcome};
 
 /// Fuel for one read of a blob, which bounds the requests that a segment can make to the object store.
 const BLOB_FUEL_PER_READ: u64 = 50_000;
@@ -48,6 +50,8 @@ const BLOB_FUEL_PER_BYTE: u64 = 1;
 /// Resident memory of an instance besides its linear memory: the used part of its stack, its tables, wasmtime's
 /// metadata and the kernel's page tables.
 const INSTANCE_OVERHEAD_BYTES: u64 = 80 * 1024;
+/// The output of a segment that is not charged to the memory budget. The number of executors bounds its sum.
+const UNCOUNTED_OUTPUT_BYTES_MAX: usize = 4 << 20;
 
 /// The holder's side of a call of `run`.
 struct Guest {
@@ -138,14 +142,36 @@ impl Guest {
             // Without a pause, the guest has been preempted, reads a blob or waits for memory, and will wake the task.
             Poll::Pending => Poll::Pending,
         });
-        if let Some(last) = last_segment.await {
+        if let Some(mut last) = last_segment.await {
+            let messages = match &mut last.end {
+                SegmentEnd::Ended(Ok(RunOutcome::Completed(output))) => output.messages.as_mut_slice(),
+                _ => &mut [],
+            };
+            self.count_output(&mut last.commands, messages);
             return last;
         }
-        let Pause { commands, fuel, linear_memory_bytes } = self.mailbox.lock().pause.take().expect("the guest paused");
+        let Pause { mut commands, fuel, linear_memory_bytes } =
+            self.mailbox.lock().pause.take().expect("the guest paused");
         self.is_paused = true;
         self.linear_memory_bytes = linear_memory_bytes;
+        self.count_output(&mut commands, &mut []);
         Segment { commands, end: SegmentEnd::Awaits(self), fuel, memory_bytes: linear_memory_bytes }
     }
+
+    /// Charges the bodies of a segment's requests and messages to the memory budget, if they are large.
+    fn count_output(&self, commands: &mut [Command], messages: &mut [EmittedMessage]) {
+        if bodies(commands, messages).map(|body| body.len()).sum::<usize>() > UNCOUNTED_OUTPUT_BYTES_MAX {
+            self.charge.count_output(bodies(commands, messages));
+        }
+    }
+}
+
+fn bodies<'a>(commands: &'a mut [Command], messages: &'a mut [EmittedMessage]) -> impl Iterator<Item = &'a mut Bytes> {
+    let requests = commands.iter_mut().filter_map(|command| match command {
+        Command::Start(Operation::Request(request)) => Some(&mut request.body),
+        _ => None,
+    });
+    requests.chain(messages.iter_mut().map(|message| &mut message.body))
 }
 
 impl Instance for Guest {

@@ -177,10 +177,9 @@ section! {
         /// Computation between two awaits, roughly in instructions. The maximum is about four minutes of CPU time.
         #[schemars(range(min = 1, max = 1_000_000_000_000_u64))]
         fuel: u64 = GuestLimits::DEFAULT.fuel,
-        /// Total linear memory per call.
-        #[serde(rename = "memory_mib", with = "Mib")]
+        /// Total linear memory per call. The default is 256, or less on a host with less than 1 GiB.
         #[schemars(range(min = 1, max = 1_024))]
-        memory_bytes: usize = GuestLimits::DEFAULT.memory_bytes as usize,
+        memory_mib: Option<u32> = None,
         /// Time between two awaits, without waits for a core.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 300_000))]
@@ -407,7 +406,8 @@ impl RawLimits {
     fn to_guest_limits(&self) -> GuestLimits {
         GuestLimits {
             fuel: self.fuel,
-            memory_bytes: self.memory_bytes as u64,
+            memory_bytes: self.memory_mib.map_or(GuestLimits::DEFAULT.memory_bytes, |mib| u64::from(mib) << 20),
+            is_memory_default: self.memory_mib.is_none(),
             deadline: self.deadline,
             output_bytes: self.output_bytes as u64,
             messages: self.messages,

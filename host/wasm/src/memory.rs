@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_platform::env;
@@ -66,6 +67,17 @@ struct Amounts {
     held: u64,
     overdrawn: u64,
     overdraft: Option<FairPermit>,
+}
+
+struct ChargedBody {
+    bytes: Bytes,
+    _charge: Arc<Charge>,
+}
+
+impl AsRef<[u8]> for ChargedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 impl MemoryBudget {
@@ -205,6 +217,18 @@ impl Charge {
         self.grow(shared_bytes).await
     }
 
+    /// Makes the `bodies` that a guest has produced count against its holder until they are dropped.
+    ///
+    /// They outlast the instance's own charge while they wait for a commit. This never waits, because they exist already.
+    pub(super) fn count_output<'a>(&self, bodies: impl IntoIterator<Item = &'a mut Bytes>) {
+        for body in bodies {
+            let charge = Self::new(Arc::clone(&self.budget), self.holder.0.clone(), self.holder.1.clone(), 0);
+            charge.add_held(&mut charge.amounts.lock(), &mut self.budget.state.lock(), body.len() as u64);
+            *body = Bytes::from_owner(ChargedBody { bytes: std::mem::take(body), _charge: charge });
+        }
+        self.budget.make_room();
+    }
+
     /// Releases everything, because the instance is gone or now counts as resident.
     pub(super) fn release(&self) {
         let Amounts { held, overdrawn, overdraft } = std::mem::take(&mut *self.amounts.lock());
@@ -271,6 +295,20 @@ mod tests {
         let before = guest.private_bytes(10 * MIB);
         guest.watch_image(|| std::hint::black_box(vec![1_u8; 64 << 20]));
         assert!(guest.private_bytes(10 * MIB) > before);
+    }
+
+    // GST-13
+    #[test]
+    fn output_counts_until_its_last_copy_is_dropped() {
+        let budget = MemoryBudget::new(1_000);
+        let mut body = Bytes::from(vec![7; 700]);
+        charge(&budget, "acme", "pack").count_output([&mut body]);
+        let part = body.slice(..2);
+        drop(body);
+        assert_eq!((budget.executing_bytes(), &part[..]), (700, &[7, 7][..]));
+        assert!(!charge(&budget, "acme", "pack").try_grow(100) && charge(&budget, "globex", "pack").try_grow(100));
+        drop(part);
+        assert_eq!(budget.executing_bytes(), 0);
     }
 
     // GST-13, SHR-6

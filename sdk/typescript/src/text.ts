@@ -46,6 +46,9 @@ export const codec = {
   /** A shortcut for {@link parseJson} of UTF-8. Returns `undefined` if the document is invalid or unusual. */
   decodePlainJson: (_bytes: Uint8Array): unknown => undefined,
 
+  /** Sets memory aside, with which the runtime can name the flow's line if decoding a body takes all the rest. */
+  reserveForReport(): void {},
+
   /** Returns 32 hex digits that identify `bytes`. Only a pack's version resists an attacker. */
   fingerprint(bytes: Uint8Array): string {
     const hash = bytes.reduce((hash, byte) => Math.imul(hash ^ byte, 16_777_619) >>> 0, 2_166_136_261);
@@ -75,6 +78,9 @@ export const decode = (bytes: Uint8Array): string => withoutMark(codec.decode(by
 export interface Labelled {
   declaredType(): string | undefined;
 }
+
+/** A smaller body is unlikely to be what exhausts the memory. */
+const LARGE_BYTES_MIN = 65_536;
 
 /** Scanning a longer body takes more fuel than looking up its content type. */
 const SCANNED_BYTES_MAX = 4_096;
@@ -107,6 +113,7 @@ const undecodable = (encoding: string, subject: string) =>
  * @internal
  */
 export function decodeBody(bytes: Uint8Array, source?: Labelled, label?: string): string {
+  if (bytes.length >= LARGE_BYTES_MIN) codec.reserveForReport();
   const { text, isLossy } = codec.decodeText("utf-8", bytes)!;
   if (!isLossy && bytes.length <= SCANNED_BYTES_MAX && !hasNulOrEscape(bytes)) return withoutMark(text);
   const charset = charsetOf(bytes, source);
@@ -221,6 +228,7 @@ function findLossOfInstance(value: any): Loss | undefined {
  * @internal
  */
 export function parseBody(bytes: Uint8Array, source?: Labelled, label?: string): unknown {
+  if (bytes.length >= LARGE_BYTES_MIN) codec.reserveForReport();
   const plain = codec.decodePlainJson(bytes);
   return plain === undefined ? parseJson(decodeBody(bytes, source, label)) : plain;
 }

@@ -105,7 +105,7 @@ async fn check_resource(settings: &str, child_count: usize) -> anyhow::Result<()
     for expected in ["signal decision (key a) until", "3 attempts", "attempt 2 at", "withdrawn", "info  end"] {
         assert!(text.contains(expected), "{expected}: {text}");
     }
-    assert!(text.contains(" of 50000000000 between two awaits") && text.contains(" KiB of 64 MiB"), "{text}");
+    assert!(text.contains(" of 50000000000 between two awaits") && text.contains(" KiB of 256 MiB"), "{text}");
 
     let signal = |key| json!({"signal": {"name": "decision", "key": key}});
     env.view("b", json!([signal("a"), signal("nobody")]), has_ended).await?;

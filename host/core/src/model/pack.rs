@@ -331,6 +331,8 @@ pub struct GuestLimits {
     pub fuel: u64,
     /// Total size of all linear memories, in bytes.
     pub memory_bytes: u64,
+    /// Whether the manifest has left `memory_bytes` to the host, which lowers it if it has little memory.
+    pub is_memory_default: bool,
     /// Time for which the guest may run between two awaits, not counting waits for a core. The time before the first
     /// await includes the guest's `prepare` call, and the batch reads that it asks for.
     pub deadline: Duration,
@@ -364,9 +366,12 @@ impl GuestLimits {
     pub const DEFAULT: GuestLimits = GuestLimits {
         // More than a core consumes within the deadline.
         fuel: 50_000_000_000,
-        memory_bytes: 64 * 1024 * 1024,
+        // Enough to parse a webhook of 25 MiB in JavaScript, and to serialize it again.
+        memory_bytes: 256 * 1024 * 1024,
+        is_memory_default: true,
         deadline: Duration::from_secs(10),
-        output_bytes: 4 * 1024 * 1024,
+        // Enough for such a webhook in base64.
+        output_bytes: 40 * 1024 * 1024,
         messages: 256,
         log_bytes: 64 * 1024,
         concurrency: 1_024,

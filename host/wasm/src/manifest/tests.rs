@@ -105,6 +105,7 @@ fn parses_all_keys() {
     let limits = GuestLimits {
         fuel: 5,
         memory_bytes: 2 << 20,
+        is_memory_default: false,
         deadline: Duration::from_millis(30),
         output_bytes: 4 << 10,
         messages: 1,
