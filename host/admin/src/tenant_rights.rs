@@ -36,7 +36,8 @@ const CREDENTIAL_OPTIONS: &str = "tenant create_only type preset token username 
 /// The options of `put_destination` and `patch_destination`.
 const DESTINATION_OPTIONS: &str = "version reorder preset url secret credential subscribe headers idempotency_header \
     deadline_ms attempts_max retry_initial_ms retry_max_ms pack_retries uncertain permanent_statuses response_rules \
-    idempotent idempotency_key_hours redirect_hosts rate_limit in_flight_initial in_flight_messages in_flight_mib";
+    idempotent idempotency_key_hours redirect_hosts rate_limit in_flight_initial in_flight_messages in_flight_mib \
+    list_brackets";
 
 /// The options of a destination that a tenant cannot change once an operator has set them.
 const DESTINATION_LIMITS: &str = "rate_limit in_flight_initial in_flight_messages in_flight_mib";

@@ -126,6 +126,9 @@ pub struct DestinationSettings {
     /// Set if requests offer HTTP/2.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http2: Option<bool>,
+    /// Set if the name of a list in a form or query gets brackets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub list_brackets: Option<bool>,
     /// The packs that may run any statement on a database, without an admin's approval.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trusted_packs: Vec<PackName>,
@@ -238,6 +241,7 @@ impl From<&Destination> for DestinationSettings {
             idempotency_header: http.map(|http| http.idempotency_header.to_string()),
             redirect_hosts: http.iter().flat_map(|http| &http.redirect_hosts).map(ToString::to_string).collect(),
             http2: http.is_some_and(|http| http.http2).then_some(true),
+            list_brackets: http.is_some_and(|http| http.list_brackets).then_some(true),
             trusted_packs: sql.map(|sql| sql.trusted_packs.clone()).unwrap_or_default(),
             receipt_days: sql.map(|sql| sql.receipts.unwrap_or_default().as_secs() / 86_400),
             connections: sql.map(|sql| sql.connections),

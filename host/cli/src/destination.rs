@@ -325,6 +325,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("idempotency_header", optional(&settings.idempotency_header)),
             ("redirect_hosts", optional(&redirect_hosts)),
             ("http2", optional(&settings.http2)),
+            ("list_brackets", optional(&settings.list_brackets)),
             ("trusted_packs", optional(&trusted_packs)),
             ("writes", optional(&writes)),
             ("receipt_days", optional(&settings.receipt_days)),

@@ -19,6 +19,7 @@ pub mod escape;
 pub mod event;
 pub mod failure;
 pub mod flow;
+pub mod form_lists;
 pub mod generation;
 pub mod handshake;
 pub mod hash;

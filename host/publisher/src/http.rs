@@ -30,6 +30,7 @@ use bytes::Bytes;
 use forebay_core::http::{Hop, ResponseMeaning};
 use forebay_core::model::destination::{Destination, HttpTarget};
 use forebay_core::model::destination_lane::EndpointName;
+use forebay_core::model::form_lists::add_brackets;
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::names::TenantName;
@@ -164,10 +165,15 @@ impl HttpAdapter {
         tenant: &TenantName,
         access: &Access,
         secrets: &[Secret],
-        payload: Payload,
+        mut payload: Payload,
         send_deadline: &SendDeadline,
     ) -> AttemptReport {
         let target = destination.http().expect("only HTTP destinations have this adapter");
+        if target.list_brackets
+            && let Some(call) = &mut payload.step
+        {
+            add_brackets(call, &mut payload.body);
+        }
         let timeout = timeout_of(&payload, destination);
         let call = payload.step.as_ref();
         let repetition =

@@ -16,6 +16,7 @@ use data_encoding::HEXLOWER;
 use forebay_core::model::blob::Attachment;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::form_lists::{LISTS_BYTES_MAX, LISTS_HEADER};
 use forebay_core::model::idempotence::IDEMPOTENT_HEADER;
 use forebay_core::model::ids::ParseIdError;
 use forebay_core::model::message::limits::check_content_type;
@@ -199,6 +200,11 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     };
     let declarations = headers.extract_if(.., |header| header.name.eq_ignore_ascii_case(IDEMPOTENT_HEADER));
     let is_idempotent = declarations.last().is_some_and(|header| header.value == b"true");
+    let lists = headers.extract_if(.., |header| header.name == LISTS_HEADER).last().map(|header| header.value);
+    if lists.as_ref().is_some_and(|lists| lists.len() > LISTS_BYTES_MAX) {
+        return Err(invalid("has too many lists in its form and query"));
+    }
+    let lists = lists.map(|lists| Box::from(String::from_utf8_lossy(&lists)));
     let headers = validate_headers(headers)?;
     let report_uncertain = step.options.as_ref().is_some_and(|options| options.report_uncertain);
     let registration = step.options.as_ref().and_then(|options| options.registers.clone());
@@ -206,7 +212,7 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
         Some(options) => validate_options(options, body.len()).map_err(|problem| invalid(&problem.to_string()))?,
         None => RequestOptions::default(),
     };
-    let options = RequestOptions { is_idempotent, ..options };
+    let options = RequestOptions { is_idempotent, lists, ..options };
     let mut request =
         StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options };
     if let Some(registration) = registration {

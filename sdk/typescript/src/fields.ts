@@ -6,8 +6,8 @@ import { type Labelled, codec, decodeBody, decodeLatin1, encodeLatin1, toScalar,
 /**
  * Fields to URL-encode. `undefined` and `null` are omitted, and a `Date` is written as in JSON.
  *
- * An array of scalars repeats its name. Anything else that is nested gets brackets: `metadata[order]=7`,
- * `items[0][price]=9`.
+ * An array of scalars repeats its name, to which the host adds `[]` for an API such as Stripe. Anything else that is
+ * nested gets brackets: `metadata[order]=7`, `items[0][price]=9`.
  */
 export type Fields = Record<string, unknown> | object;
 
@@ -21,11 +21,16 @@ export function entriesOf(source: object): [string, unknown][] {
   return Symbol.iterator in source ? Array.from(source as Iterable<[string, unknown]>) : Object.entries(source);
 }
 
-/** @internal */
-export function urlEncode(fields: Fields): string {
+/**
+ * Adds the encoded name of each array of scalars to `lists`, after `prefix`, unless it has brackets of its own.
+ *
+ * @internal
+ */
+export function urlEncode(fields: Fields, lists?: string[], prefix = ""): string {
   const pairs: string[] = [];
   for (const [name, value] of entriesOf(fields)) {
     const isList = Array.isArray(value) && !value.some(isNested);
+    if (isList && !`${name}`.endsWith("]")) lists?.push(prefix + encodeURIComponent(toText(name)));
     if (isList) for (const item of value) addField(pairs, name, item);
     else if (value != null) addField(pairs, name, value);
   }

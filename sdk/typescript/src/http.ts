@@ -157,12 +157,23 @@ const FORM_TYPE = contentType("application/x-www-form-urlencoded");
 export const IDEMPOTENT: Header = { name: "forebay-idempotent", value: encodeLatin1("true") };
 
 /**
+ * Returns the header that tells the host which fields are lists. It is not sent.
+ *
+ * @internal
+ */
+export const toListsHeader = (lists: string[]): Header => ({ name: "forebay-lists", value: encode(lists.join("&")) });
+
+/**
  * Encodes headers and a body. The parts of a `Blob` that are in the host's object store are added to `attachments`, for
  * the host to insert. If that argument is missing, they are read into memory.
  *
  * @internal
  */
-export function toPayload({ headers, json, form, body }: Content, attachments?: Attachment[]): Payload {
+export function toPayload(
+  { headers, json, form, body }: Content,
+  attachments?: Attachment[],
+  lists?: string[],
+): Payload {
   if (json === undefined ? form !== undefined && body !== undefined : form !== undefined || body !== undefined) {
     throw Failure.reject("set only one of `json`, `form` and `body`");
   }
@@ -173,7 +184,7 @@ export function toPayload({ headers, json, form, body }: Content, attachments?: 
     bytes = encodeJson(json, "json");
   } else if (form !== undefined) {
     all = [FORM_TYPE];
-    bytes = encode(urlEncode(form));
+    bytes = encode(urlEncode(form, lists));
   } else if (body == null || typeof body === "string") {
     all = [];
     bytes = body ? encode(body) : EMPTY;
@@ -198,11 +209,21 @@ export function toPayload({ headers, json, form, body }: Content, attachments?: 
 
 type Writable<T> = { -readonly [Key in keyof T]: T[Key] };
 
-/** @internal */
-export function toRequest(method: string, path: string | URL, options: RequestOptions, attachments?: Attachment[]) {
+/**
+ * `lists` receives the names of the lists in the form and the query, for {@link toListsHeader}.
+ *
+ * @internal
+ */
+export function toRequest(
+  method: string,
+  path: string | URL,
+  options: RequestOptions,
+  attachments?: Attachment[],
+  lists?: string[],
+) {
   if (typeof path !== "string") path = tagOf(path) === "URL" ? path.href : toScalar(path, "a path");
-  const query = options.query && urlEncode(options.query);
-  const request = toPayload(options, attachments) as Writable<HttpRequest>;
+  const query = options.query && urlEncode(options.query, lists, "?");
+  const request = toPayload(options, attachments, lists) as Writable<HttpRequest>;
   request.method = method === "POST" || method === "GET" ? method : method.toUpperCase();
   // The query replaces any fragment, which is never sent and would hide what follows it.
   request.path = query ? path.replace(/#.*|$/s, () => (/^[^#]*\?/.test(path) ? "&" : "?") + query) : path;

@@ -64,6 +64,7 @@ impl Adapter {
                 idempotence: _,
                 repeats_all: _,
                 redirect_hosts: _,
+                list_brackets: _,
             }) => {
                 if http2 {
                     Self::Http2

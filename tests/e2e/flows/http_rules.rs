@@ -237,3 +237,27 @@ async fn responses_are_followed_decoded_and_retried() -> anyhow::Result<()> {
     assert!(!host.received("/result")[0].headers.contains_key("content-type"));
     Ok(())
 }
+
+// GST-8
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
+async fn lists_get_brackets_only_for_an_api_that_expects_them() -> anyhow::Result<()> {
+    let form = json!({"events": ["a", "b"], "expand": ["c"], "ids": "d", "own[]": ["e"]});
+    let request = json!({"call": {"method": "POST", "path": "/ok", "form": form, "query": {"ids": [1], "own": 2}}});
+    for (settings, expected) in [
+        ("list_brackets = true", "ids[]=1&own=2 events[]=a&events[]=b&expand[]=c&ids=d&own[]=e"),
+        ("", "ids=1&own=2 events=a&events=b&expand=c&ids=d&own[]=e"),
+    ] {
+        let mut env = TestEnv::prepare("", settings).await?;
+        env.harness.deployment.host.packs.push(paths::pack("ts-scripted"));
+        env.harness.restart().await?;
+        let (intake, path) = (env.harness.deployment.host.intake, format!("/in/{TENANT}/ts-ordered"));
+        let response = forebay_testkit::http::post(intake, &path, &json!({"key": "k", "ops": [request]})).await?;
+        assert_eq!(env.results(&event_ids(&response)?[0]).await?, ["200 ok"]);
+        let sent = env.requests.lock().remove(0);
+        let text = format!("{} {}", sent.query.unwrap_or_default(), str::from_utf8(&sent.body)?);
+        assert_eq!(text.replace("%5B%5D", "[]"), expected);
+        assert!(!sent.headers.contains_key("forebay-lists"));
+    }
+    Ok(())
+}

@@ -239,6 +239,8 @@ pub struct HttpTarget {
     pub redirect_hosts: Vec<HostPattern>,
     /// Whether requests below the base URL offer HTTP/2.
     pub http2: bool,
+    /// Whether the API expects [brackets](super::form_lists) after the name of a list.
+    pub list_brackets: bool,
 }
 
 impl HttpTarget {
@@ -255,6 +257,7 @@ impl HttpTarget {
             repeats_all: false,
             redirect_hosts: Vec::new(),
             http2: false,
+            list_brackets: false,
         }
     }
 }

@@ -359,6 +359,9 @@ pub struct RequestOptions {
     /// Whether the request, or in a [`StepCall`] also the manifest, declares it [safe to repeat](super::idempotence).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_idempotent: bool,
+    /// The fields of its query and form that are [lists](super::form_lists).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lists: Option<Box<str>>,
     /// Set in a [`StepCall`] if the manifest says for how long the API remembers an idempotency key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_lifetime: Option<Duration>,

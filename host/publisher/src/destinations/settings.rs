@@ -126,6 +126,8 @@ section! {
         /// Whether to offer HTTP/2 over TLS, for a server that needs it. A connection still carries one request at a
         /// time. Not for a tenant's own destination.
         http2: bool = false,
+        /// Whether a list in the `form` or `query` of a TypeScript flow is sent as `a[]=1&a[]=2` instead of `a=1&a=2`.
+        list_brackets: bool = false,
         /// For a database: the packs that may run any statement with its login, such as `["issue-sync"]`. The statements
         /// of other packs need an admin's approval.
         #[schemars(length(max = 64))]
@@ -312,6 +314,7 @@ impl RawDestination {
             repeats_all: self.uncertain == Some(UncertainPolicy::Retry),
             redirect_hosts,
             http2: self.http2,
+            list_brackets: self.list_brackets,
         })
     }
 
@@ -326,6 +329,7 @@ impl RawDestination {
             ("idempotency_key_hours", self.idempotency_key_hours.is_some()),
             ("redirect_hosts", !self.redirect_hosts.is_empty()),
             ("http2", self.http2),
+            ("list_brackets", self.list_brackets),
         ];
         reject_keys(&http_keys, name, "an `http` or `https` URL", report);
         let url = self.url.clone()?;

@@ -16,6 +16,9 @@ interface Call {
   attempts?: number;
   retry_time_ms?: number;
   allow?: number[];
+  /** This and `query` are missing in `scripted`. */
+  form?: object;
+  query?: object;
   retry_on?: string;
   retry_ms?: number;
 }
@@ -226,6 +229,8 @@ async function send({ ctx, run, results, signal }: Scope, call: Call): Promise<s
   const request = ctx.destination(call.to ?? "api").request(call.method ?? "GET", path, {
     headers: call.body === undefined ? call.headers : { ...call.headers, "content-type": "text/plain" },
     body: call.body?.replaceAll("{callback}", run.callback?.url ?? ""),
+    form: call.form,
+    query: call.query,
     reportUncertain: call.report_uncertain,
     timeout: call.timeout_ms,
     attempts: call.attempts,

@@ -153,6 +153,7 @@ function settingSection(item) {
     ["Permanent statuses", settings.permanent_statuses?.join(", ")],
     ["Redirect hosts", settings.redirect_hosts?.join(", ")],
     ["HTTP/2", settings.http2 ? "offered" : null],
+    ["Lists in forms", settings.list_brackets ? "with brackets" : null],
     ["Writes", guarantee(settings.receipt_days)],
     ["Trusted packs", settings.trusted_packs?.join(", ")],
     ["Connections per host", settings.connections],
