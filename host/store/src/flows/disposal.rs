@@ -138,7 +138,8 @@ async fn delete_page(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) -> Result<(
         }
         connection.buffer(sizes.last().into_iter().flat_map(|&(last, _)| delete_through(id, last, kept_step)));
         if sizes.len() < PAGE_ROWS {
-            connection.buffer(query!(UNLIST, work_item_id = id));
+            // If a pruned run has been deleted while it was listed, its steps have gone without their parts.
+            connection.buffer([request_parts::delete(id, 0..u32::MAX), query!(UNLIST, work_item_id = id)]);
         }
     }
     Ok(())

@@ -60,7 +60,8 @@ pub(super) async fn read(
 
 /// Returns the write that gives `child` the parts of its `parent`'s steps `numbers`.
 pub(super) fn copy(parent: WorkItemId, child: WorkItemId, numbers: Range<u32>) -> Query {
-    let (first, end) = (first_position(numbers.start), first_position(numbers.end));
+    let first = first_position(numbers.start);
+    let end = first_position(numbers.end);
     query!(COPY, parent = key(parent), child = key(child), first, end)
 }
 

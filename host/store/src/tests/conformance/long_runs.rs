@@ -167,8 +167,9 @@ async fn large_request_is_copied_and_deleted_with_its_step() {
     fixture.finish_next(wait(None, truncation, Vec::new())).await;
     assert_eq!(raw.count(parts).await, 6);
 
+    // A failed run is kept until it has been replayed, and the newest replay is never deleted.
     mark_dead(&fixture).await;
-    // The newest replay is never deleted.
+    fixture.store.work().replay(vec![fixture.replay_request(child)]).await.unwrap();
     let (_, newest) = fixture.deliver("newest", None).await;
     fixture.drain().await;
     fixture.replay_first(newest).await;

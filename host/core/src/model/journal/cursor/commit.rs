@@ -122,7 +122,9 @@ impl Cursor {
     /// Builds the update for the first `count` unsent steps and the first `settled` completions.
     fn update(&self, context: StepContext<'_>, count: usize, settled: u32) -> (JournalUpdate, Vec<NewMessage>) {
         let mut update = self.placement(settled);
-        update.response_bytes_max = context.limits.response_bytes;
+        if count > 0 {
+            update.response_bytes_max = context.limits.response_bytes;
+        }
         let mut messages = Vec::with_capacity(count);
         for unsent in self.unsent.iter().take(count) {
             messages.extend(unsent.add_to(&mut update, context));
