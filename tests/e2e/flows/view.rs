@@ -281,7 +281,7 @@ async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
     for text in ["Next execution", "Write records", "conflict", "aborted", "fired", "Continue as child"] {
         browser.wait_for_text(text).await?;
     }
-    for (name, value) in [("Fuel", "of 50,000,000,000 between two awaits"), ("Memory", "of 64")] {
+    for (name, value) in [("Fuel", "of 50,000,000,000 between two awaits"), ("Memory", "of 256")] {
         let row = format!("[...document.querySelectorAll('dt')].find((term) => term.textContent === '{name}')");
         let text = browser.run(&format!("return {row}.nextElementSibling.innerText")).await?;
         assert!(text.as_str().is_some_and(|text| text.contains(value)), "{name}: {text}");
