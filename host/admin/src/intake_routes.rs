@@ -52,7 +52,7 @@ impl IntakeRoutes {
         let base = self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address));
         let verification = match entry.route.verification {
             Verification::Plain => "plain",
-            Verification::SharedToken { .. } => "token",
+            Verification::SharedToken { .. } | Verification::QueryToken { .. } => "token",
             Verification::Basic { .. } => "basic",
             Verification::Signature { .. } => "signature",
         };

@@ -32,6 +32,7 @@ use forebay_core::model::names::{SecretName, TenantName};
 use forebay_core::model::pack::{AckResponse, Manifest};
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::StepResponse;
+use forebay_core::model::storage::QuotaLevel;
 use forebay_platform::env::{self, Env};
 use forebay_platform::listener::{self, Connection, Listener, ServeOptions};
 use forebay_platform::rate_limited_log::RateLimitedLog;
@@ -62,7 +63,8 @@ use super::rejections::RejectionLog;
 use super::response::{self, Accepted, DedupStatus, HandshakeReply, Rejection};
 use super::routes::{RouteEntry, RouteTable};
 use super::uploads::{Upload, Uploads};
-use super::validate::{IdEntropy, Submission, ValidatedRequest, resolve_aliases};
+use super::validate::{IdEntropy, Submission, TokenUse, ValidatedRequest, resolve_aliases};
+use super::verify::SignedDigest;
 use super::{IntakeDeps, IntakeOptions};
 
 /// Time beyond the request deadline that shutdown waits for in-flight requests.
@@ -81,8 +83,8 @@ pub(super) struct Intake {
     parking: Arc<Semaphore>,
     /// Limits the events that are being parked for accounts that no tenant has connected. Those accounts take turns.
     pub(super) parking_unknown: Arc<FairSemaphore>,
-    /// Limits the writes that record for which accounts a signature was first used, so that a captured request cannot
-    /// be sent again for another account. It is separate, so that parking cannot delay them.
+    /// Limits the writes that record for which accounts or body a signature was first used. It is separate, so that
+    /// parking cannot delay them.
     claiming: Semaphore,
     /// Unfinished requests and store writes. Closed at shutdown.
     unfinished: TaskTracker,
@@ -291,23 +293,21 @@ impl Intake {
             time: self.env.time(),
             entropy: self.id_entropy(),
         };
-        match self.validate(submission, upload, deadline).await? {
-            ValidatedRequest::Handshake(reply) => Ok(self.answer_handshake(reply)),
-            ValidatedRequest::Webhook(webhook) => {
-                // Authenticated connections are ranked separately for eviction, so strangers cannot displace them all.
-                connection.authenticate(&webhook.tenant);
-                let span = self.start_span(parts, &webhook, started, received);
-                Ok(Outcome::Accepted(
-                    self.accept(Webhook { owner, ..webhook }, body_bytes, span, deadline).await?,
-                    entry,
-                ))
-            }
+        let (webhook, token) = match self.validate(submission, upload, deadline).await? {
+            ValidatedRequest::Handshake(reply) => return Ok(self.answer_handshake(reply)),
+            ValidatedRequest::Webhook(webhook) => (webhook, None),
+            ValidatedRequest::SingleUse(webhook, token) => (webhook, Some(token)),
             ValidatedRequest::Accounts(accounts, signed) => {
                 connection.authenticate_shared();
                 let request = distribute::AppRequest { parts, entry, started, received, deadline };
-                Box::pin(self.distribute(request, accounts, signed)).await
+                return Box::pin(self.distribute(request, accounts, signed)).await;
             }
-        }
+        };
+        // Authenticated connections are ranked separately for eviction, so strangers cannot displace them all.
+        connection.authenticate(&webhook.tenant);
+        let span = self.start_span(parts, &webhook, started, received);
+        let accepted = self.accept(Webhook { owner, ..webhook }, token, body_bytes, span, deadline).await?;
+        Ok(Outcome::Accepted(accepted, entry))
     }
 
     fn answer_handshake(&self, reply: HandshakeReply) -> Outcome {
@@ -319,6 +319,7 @@ impl Intake {
     async fn accept(
         &self,
         webhook: Webhook,
+        token: Option<TokenUse>,
         body_bytes: usize,
         span: Operation,
         deadline: Instant,
@@ -326,7 +327,30 @@ impl Intake {
         let bytes = self.permit_bytes(body_bytes, webhook.events.len());
         let permit =
             self.budget.admit(&webhook.tenant, bytes).inspect_err(|rejection| span.fail(rejection.reason()))?;
+        if let Some(token) = token {
+            let spent = Box::pin(self.spend(token, &webhook.tenant, deadline)).await;
+            spent.inspect_err(|rejection| span.fail(rejection.reason()))?;
+        }
         self.store_webhook(webhook, permit, span, deadline).await
+    }
+
+    /// Ties a one-time token to its body, unless it has another (ADM-10). The provider can still retry that body.
+    async fn spend(&self, token: TokenUse, tenant: &TenantName, deadline: Instant) -> Result<(), Rejection> {
+        // The row belongs to no tenant, so the store would not refuse it.
+        if self.options.tenants.level(tenant) >= QuotaLevel::Reached {
+            return Err(Rejection::QuotaExceeded);
+        }
+        if self.claim(token.token, token.body, deadline).await? { Ok(()) } else { Err(Rejection::SignatureReused) }
+    }
+
+    /// Records that a signed message is used for `subject`. Returns `false` if it has been used for another.
+    async fn claim(&self, signed: SignedDigest, subject: [u8; 32], deadline: Instant) -> Result<bool, Rejection> {
+        let claim = async {
+            let _slot = self.claiming.acquire().await;
+            self.store.signatures().claim(signed, subject, self.env.now()).await
+        };
+        let result = timeout_at(deadline, claim).await.map_err(|_| Rejection::StoreBusy)?;
+        result.map_err(|error| self.store_rejection(&error))
     }
 
     /// Returns what a request counts as in the budget. That is no more than the largest body, for which there is room.
@@ -537,11 +561,13 @@ impl Intake {
         Ok(Verifier { secrets, owner: None })
     }
 
-    /// Returns the handshake's own tokens if it declares any, otherwise the route's secrets.
+    /// Returns the handshake's own tokens, or the route's secrets if it signs with those.
     fn handshake_secrets(&self, entry: &RouteEntry) -> Result<Arc<[Secret]>, Rejection> {
         match entry.route.handshake.as_ref().and_then(Handshake::secret) {
             Some(token) => self.lookup_secrets(entry, Some(token)),
-            None => Ok(self.verifier(entry)?.secrets),
+            None if entry.route.signing_handshake().is_some() => Ok(self.verifier(entry)?.secrets),
+            // A provider may show the route's secret only once the URL has passed its test.
+            None => Ok(Arc::default()),
         }
     }
 

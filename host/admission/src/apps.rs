@@ -25,6 +25,7 @@ use forebay_core::model::parking::{ACCOUNT_MAX, Amount, ParkedReason};
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::verification::Verification;
 use forebay_platform::env::Env;
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::{Secret, Secrets};
@@ -230,11 +231,10 @@ impl Apps {
 
     /// Returns the secrets of a route of `app`.
     ///
-    /// In some *handshakes*, by which a provider verifies the URL, the host signs a value that the caller chooses. That
-    /// must never use the app's OAuth2 client secret, which signs other things too. Such a route therefore needs
-    /// separate webhook secrets (ADM-9).
+    /// The app's OAuth2 client secret must neither sign a value that the caller of a handshake chooses, nor be put into
+    /// a URL. Such routes therefore need separate webhook secrets (ADM-9).
     pub(super) fn secrets(&self, app: &CredentialName, route: &Route) -> Result<Arc<[Secret]>, TenantError> {
-        if route.signing_handshake().is_some() {
+        if route.signing_handshake().is_some() || matches!(route.verification, Verification::QueryToken { .. }) {
             self.credentials().require_webhook_secrets(app)?;
         }
         self.credentials().webhook_secrets(app)

@@ -30,7 +30,7 @@ pub(super) fn parse_challenge(handshake: &Handshake, method: &Method, uri: &Uri)
         (Handshake::Dropbox, "GET") => param(uri, "challenge"),
         (Handshake::Meta { .. }, "GET") if param(uri, "hub.mode")? == "subscribe" => param(uri, "hub.challenge"),
         (Handshake::MicrosoftGraph, "POST") => param(uri, "validationToken"),
-        (Handshake::Head, "HEAD") => Some(String::new()),
+        (Handshake::Head, "HEAD") | (Handshake::Get, "GET") => Some(String::new()),
         (Handshake::X, "GET") => param(uri, "crc_token"),
         _ => None,
     }
@@ -81,7 +81,13 @@ pub(super) fn reply_to_body<'s>(
         // Discord sends both interactions, such as commands, and webhook events, and numbers their types differently.
         // Only interactions have a token.
         Handshake::Discord => ["/type", "/token"],
-        Handshake::Dropbox | Handshake::Meta { .. } | Handshake::MicrosoftGraph | Handshake::Head | Handshake::X => {
+        Handshake::Dropbox
+        | Handshake::Meta { .. }
+        | Handshake::MicrosoftGraph
+        | Handshake::Head
+        | Handshake::Get
+        | Handshake::WooCommerce
+        | Handshake::X => {
             return Ok(None);
         }
     };
@@ -112,12 +118,17 @@ pub(super) fn may_deliver(handshake: &Handshake, body: &[u8]) -> bool {
     *handshake != Handshake::X || !(body.is_empty() || is_token(body) || body.starts_with(b"payload="))
 }
 
-/// Returns whether `body` is the unsigned request with which Slack checks the URL's TLS certificate. It gets an empty
-/// `200`, and nothing is stored.
+/// Returns whether `body` is the unsigned form with which Slack or WooCommerce tests the URL. It gets an empty `200`,
+/// and nothing is stored.
 pub(super) fn is_probe(handshake: Option<&Handshake>, body: &[u8]) -> bool {
-    handshake == Some(&Handshake::Slack)
-        && body.len() <= CHALLENGE_BYTES_MAX
-        && form::field(body, "ssl_check").as_deref() == Some(b"1".as_slice())
+    match handshake {
+        _ if body.len() > CHALLENGE_BYTES_MAX => false,
+        Some(Handshake::Slack) => form::field(body, "ssl_check").as_deref() == Some(b"1".as_slice()),
+        Some(Handshake::WooCommerce) => {
+            body.strip_prefix(b"webhook_id=").is_some_and(|id| id.iter().all(u8::is_ascii_digit))
+        }
+        _ => false,
+    }
 }
 
 fn is_token(bytes: &[u8]) -> bool {

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use data_encoding::HEXLOWER;
+use data_encoding::{BASE64_NOPAD, BASE64URL_NOPAD, HEXLOWER};
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{API_KEY_PREFIX, EVENT_TYPE_BYTES_MAX, KEY_BYTES_MAX};
 use forebay_core::model::pack::{Coalescing, KeyRule, Ordering, QueueClassRule, Route};
@@ -148,6 +148,7 @@ impl Fields<'_> {
             KeyRule::BodyExcept(names) => hash_except(names, self.json),
             KeyRule::Field(name) => form::field(self.body, name)
                 .map(|bytes| form::text(&bytes, self.body, self.content_type).unwrap_or_else(|| hash_key(&bytes))),
+            KeyRule::Base64 { at, pointer } => inside_base64(self.json, at, pointer),
             KeyRule::First(rules) => rules.iter().find_map(|rule| self.value(rule)),
             KeyRule::When { flag, then } => self.is_true(flag).then(|| self.value(then)).flatten(),
         };
@@ -161,6 +162,15 @@ impl Fields<'_> {
             _ => self.value(flag).is_some_and(|value| value == "true"),
         }
     }
+}
+
+/// Returns the value at `pointer` in the JSON that the string at `at` encodes, in either alphabet of base64.
+fn inside_base64(json: &[u8], at: &str, pointer: &str) -> Option<String> {
+    let Ok([Some(encoded)]) = pointer::find(json, [Some(at)]) else { return None };
+    let encoded = encoded.trim_end_matches('=').as_bytes();
+    let document = BASE64_NOPAD.decode(encoded).or_else(|_| BASE64URL_NOPAD.decode(encoded)).ok()?;
+    let [value] = pointer::find_keys(&document, [Some(pointer)]).ok()?;
+    value
 }
 
 /// Hashes a JSON object without the members `names`. The order of the other members does not matter.
@@ -229,7 +239,12 @@ fn queue_class(rule: &QueueClassRule, value: Option<String>) -> QueueClass {
 
 fn leading_pointer(rule: &KeyRule) -> Option<&str> {
     match rule {
-        KeyRule::Header(_) | KeyRule::Pointers(_) | KeyRule::Body | KeyRule::BodyExcept(_) | KeyRule::Field(_) => None,
+        KeyRule::Header(_)
+        | KeyRule::Pointers(_)
+        | KeyRule::Body
+        | KeyRule::BodyExcept(_)
+        | KeyRule::Field(_)
+        | KeyRule::Base64 { .. } => None,
         KeyRule::First(rules) => rules.first().and_then(leading_pointer),
         KeyRule::When { then, .. } => leading_pointer(then),
         KeyRule::Pointer(pointer) => Some(pointer),

@@ -8,6 +8,7 @@ use forebay_core::model::query::{QueryTooLong, retain};
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::verification::{SignedPart, Verification};
 use forebay_platform::secrets::Secret;
+use http::HeaderName;
 use percent_encoding::percent_decode_str;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
@@ -24,11 +25,12 @@ pub(super) fn of_webhook(
     let names = match verification {
         Verification::Plain | Verification::Basic { .. } => Vec::new(),
         Verification::SharedToken { header, .. } => vec![header.as_str()],
-        // In Twilio's scheme, which signs form fields, this parameter has the hash by which any other body is verified.
-        Verification::Signature { scheme, .. } if scheme.signed.contains(&SignedPart::Form) => {
-            vec![scheme.header.as_str(), "bodySHA256"]
+        Verification::QueryToken { parameter, .. } => vec![parameter.as_str()],
+        Verification::Signature { scheme, .. } => {
+            // In a scheme that signs form fields, this parameter has the hash by which any other body is verified.
+            let body_hash = scheme.signed.contains(&SignedPart::Form).then_some("bodySHA256");
+            scheme.location.header().map(HeaderName::as_str).into_iter().chain(body_hash).collect()
         }
-        Verification::Signature { scheme, .. } => vec![scheme.header.as_str()],
     };
     let digests = Vec::from_iter(secrets.iter().map(|secret| Sha256::digest(secret.expose())));
     retain(query, &names, |text| {

@@ -84,6 +84,8 @@ rejections! {
         SignatureStale "signature_stale"
         /// No signature matches any of the secrets.
         SignatureMismatch "signature_mismatch"
+        /// The signature's one-time token has been used with another body.
+        SignatureReused "signature_reused"
     }
     BAD_REQUEST "handshake_malformed" "The handshake challenge is too long or malformed." {
         /// The challenge has an invalid length or invalid characters.

@@ -50,7 +50,7 @@ impl Sample<'_> {
     /// Returns whether the request, if posted to `uri`, passes the route's verification with one of `secrets`.
     pub fn is_authentic(self, uri: &str, secrets: &[Secret]) -> bool {
         let headers = resolve_aliases(self.route, self.headers);
-        let request = SignedRequest { method: "POST", uri, headers: &headers, body: &self.body };
+        let request = SignedRequest { method: "POST", uri, query: &self.query, headers: &headers, body: &self.body };
         verify(&self.route.verification, request, secrets, self.received_at).is_ok()
     }
 

@@ -13,4 +13,5 @@ mod rejections;
 mod signals;
 mod sockets;
 mod splitting;
+mod tokens;
 mod unconfirmed;

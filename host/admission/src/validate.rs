@@ -62,10 +62,19 @@ pub(super) struct Submission {
 pub(super) enum ValidatedRequest {
     /// A webhook to be stored.
     Webhook(Webhook),
+    /// A webhook whose signature does not cover its body. It may be stored once its token is spent on it.
+    SingleUse(Webhook, TokenUse),
     /// The events of a request to an app's route, by account, and the digest of what was signed.
     Accounts(Vec<AccountEvents>, SignedDigest),
     /// A handshake, with the response to send.
     Handshake(HandshakeReply),
+}
+
+/// A signed one-time token, and the body that it has arrived with.
+#[derive(Clone, Copy)]
+pub(super) struct TokenUse {
+    pub(super) token: SignedDigest,
+    pub(super) body: [u8; 32],
 }
 
 /// What all events of a request have in common.
@@ -101,8 +110,13 @@ impl Submission {
 
     /// Verifies the signature and classifies the request as a webhook or a handshake.
     pub(super) fn validate(self) -> Result<ValidatedRequest, Rejection> {
-        let signed =
-            SignedRequest { method: Method::POST.as_str(), uri: &self.uri, headers: &self.headers, body: &self.body };
+        let signed = SignedRequest {
+            method: Method::POST.as_str(),
+            uri: &self.uri,
+            query: &self.query,
+            headers: &self.headers,
+            body: &self.body,
+        };
         let mut now = self.time.trusted;
         let mut verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
         // After a sudden jump of the wall clock, the host does not yet know which time is right: `trusted` continues
@@ -112,7 +126,7 @@ impl Submission {
             now = self.time.shown;
             verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
         }
-        // Slack checks the URL's certificate with an unsigned request, the probe, which must get a `200`.
+        // Some providers test the URL with an unsigned request, the probe, which must get a `200`.
         match verdict {
             Ok(()) => {}
             Err(Rejection::SignatureMissing)
@@ -143,8 +157,13 @@ impl Submission {
             (Some(app), _) => {
                 // If the account is named in an unsigned header, the caller uses this digest to notice that the same
                 // signed message is sent again for another account.
-                let digest = signed_digest(&app.name, &self.entry.route.verification, signed, now)?;
+                let digest = signed_digest(app.name.as_str(), &self.entry.route.verification, signed, now)?;
                 Ok(ValidatedRequest::Accounts(self.to_accounts(app)?, digest))
+            }
+            (None, Some(tenant)) if self.entry.route.verification.is_single_use() => {
+                let token = signed_digest("", &self.entry.route.verification, signed, now)?;
+                let body = Sha256::digest(&self.body).into();
+                Ok(ValidatedRequest::SingleUse(self.to_webhook(tenant.clone())?, TokenUse { token, body }))
             }
             (None, Some(tenant)) => Ok(ValidatedRequest::Webhook(self.to_webhook(tenant.clone())?)),
             (None, None) => Err(Rejection::NoRoute),

@@ -3,7 +3,7 @@
 //! Schemes are data ([`Verification`]), so there are no per-provider code paths.
 //!
 //! Invariants:
-//! - Signatures are checked over the raw body and header bytes, except in schemes that sign parsed form fields.
+//! - Signatures are checked over the raw body and header bytes, except in schemes that sign parsed values.
 //! - Values derived from a shared secret are compared in constant time, and all failures get the same response.
 //! - A required header must appear exactly once. Otherwise a proxy and this host could act on different values.
 //! - Verification never panics, and its cost is bounded by the request size and the number of secrets.
@@ -15,10 +15,10 @@ mod url;
 use std::borrow::Cow;
 
 use data_encoding::BASE64;
-use forebay_core::model::names::CredentialName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::{
-    Algorithm, SignatureFormat, SignatureScheme, SignedPart, TimestampLocation, TimestampUnit, Verification,
+    Algorithm, SignatureFormat, SignatureLocation, SignatureScheme, SignedPart, TimestampLocation, TimestampUnit,
+    Verification,
 };
 use forebay_platform::secrets::Secret;
 use http::header::AUTHORIZATION;
@@ -50,6 +50,8 @@ pub(super) struct SignedRequest<'request> {
     pub(super) method: &'request str,
     /// The full URL that the sender used.
     pub(super) uri: &'request str,
+    /// The query, without its `?`.
+    pub(super) query: &'request str,
     pub(super) headers: &'request HeaderMap,
     pub(super) body: &'request [u8],
 }
@@ -64,26 +66,28 @@ pub(super) fn verify(
     match verification {
         Verification::Plain => Ok(()),
         Verification::SharedToken { header, .. } => verify_token(single_header(request.headers, header)?, secrets),
+        Verification::QueryToken { parameter, .. } => verify_query_token(request.query, parameter, secrets),
         Verification::Basic { .. } => verify_token(&basic_credentials(request.headers)?, secrets),
         Verification::Signature { scheme, .. } => verify_signature(scheme, request, secrets, now),
     }
 }
 
-/// Identifies a signed message of an *app*, whose one route all tenants share. It stays the same however the signature
-/// and the unsigned rest of the request are spelled.
+/// Identifies a signed message. It stays the same however the signature and the unsigned rest of the request are
+/// spelled.
 ///
-/// Some providers name the customer's account in an unsigned header. Intake records this digest, so that a captured
-/// request cannot be sent again for another account.
+/// Some providers leave the customer's account or the whole body unsigned. Intake records this digest, so that a
+/// captured request cannot be sent again with another.
 pub(super) type SignedDigest = [u8; 32];
 
-/// Returns the digest of what a verified request's signature covers, or of the body if it has none.
+/// Returns the digest of what a verified request's signature covers, or of the body if it has none. `scope` is the name
+/// of the route's app, or else empty.
 pub(super) fn signed_digest(
-    app: &CredentialName,
+    scope: &str,
     verification: &Verification,
     request: SignedRequest<'_>,
     now: Timestamp,
 ) -> Result<SignedDigest, Rejection> {
-    let hash = Sha256::new_with_prefix(format!("{app}/"));
+    let hash = Sha256::new_with_prefix(format!("{scope}/"));
     let Verification::Signature { scheme, .. } = verification else {
         return Ok(hash.chain_update(request.body).finalize().into());
     };
@@ -101,14 +105,16 @@ pub(super) fn passes_max(verification: &Verification, secrets: &[Secret]) -> usi
     // has only one signature.
     let is_one_pass =
         matches!(scheme.algorithm, Algorithm::Hmac { .. }) || matches!(scheme.form, SignatureFormat::Prefixed(_));
-    secrets.len().max(1) * if is_one_pass { 1 } else { SIGNATURES_MAX }
+    // Each value in the body takes a pass to verify it, and one for the digest.
+    let parses = if verification.is_single_use() { 2 * (1 + scheme.signed.len()) } else { 0 };
+    parses + secrets.len().max(1) * if is_one_pass { 1 } else { SIGNATURES_MAX }
 }
 
 /// Checks that at least one secret is valid for the scheme. The error describes the expected format.
 pub(super) fn check_secrets(verification: &Verification, secrets: &[Secret]) -> Result<(), &'static str> {
     match verification {
         Verification::Plain => Ok(()),
-        Verification::SharedToken { .. } => ensure(!secrets.is_empty(), "a string"),
+        Verification::SharedToken { .. } | Verification::QueryToken { .. } => ensure(!secrets.is_empty(), "a string"),
         Verification::Basic { .. } => {
             let is_pair = |secret: &Secret| secret.expose().contains(&b':');
             ensure(secrets.iter().any(is_pair), "`user:password`")
@@ -131,6 +137,17 @@ pub(super) fn verify_token(token: &[u8], secrets: &[Secret]) -> Result<(), Rejec
     if secrets.iter().any(matches) { Ok(()) } else { Err(Rejection::SignatureMismatch) }
 }
 
+/// Checks the token in the query parameter `name`, which must appear exactly once.
+fn verify_query_token(query: &str, name: &str, secrets: &[Secret]) -> Result<(), Rejection> {
+    let verify = |query: &str| {
+        let mut values = super::form::pairs(query.as_bytes()).filter(|(key, _)| **key == *name.as_bytes());
+        let (_, token) = values.next().ok_or(Rejection::SignatureMissing)?;
+        if values.next().is_some() { Err(Rejection::SignatureRepeated) } else { verify_token(&token, secrets) }
+    };
+    // A `+` is an encoded space, unless a token in base64 has been pasted into the URL as it is.
+    verify(query).or_else(|_| verify(&query.replace('+', "%2B")))
+}
+
 /// Decodes `user:password` from the `Authorization` header.
 fn basic_credentials(headers: &HeaderMap) -> Result<Vec<u8>, Rejection> {
     let value = single_ascii_header(headers, &AUTHORIZATION)?;
@@ -147,9 +164,9 @@ fn verify_signature(
     secrets: &[Secret],
     now: Timestamp,
 ) -> Result<(), Rejection> {
-    let signature_header = single_ascii_header(request.headers, &scheme.header)?;
+    let text = signature_text(scheme, request)?;
     let timestamp = checked_timestamp(scheme, request, now)?;
-    let signatures = parse_signatures(scheme, signature_header)?;
+    let signatures = parse_signatures(scheme, &text)?;
     let keys: Vec<Key> = secrets.iter().filter_map(|secret| Key::from_secret(scheme.algorithm, secret)).collect();
     if keys.is_empty() {
         return Err(Rejection::SecretInvalid);
@@ -178,9 +195,27 @@ fn signed_parts<'request>(
         SignedPart::Uri(_) => Ok(Cow::Borrowed(uri.as_bytes())),
         SignedPart::Timestamp => Ok(Cow::Borrowed(timestamp.as_bytes())),
         SignedPart::Header(name) => single_header(request.headers, name).map(Cow::Borrowed),
+        SignedPart::Pointer(pointer) => body_value(request.body, pointer).map(|value| Cow::Owned(value.into_bytes())),
         SignedPart::Literal(text) => Ok(Cow::Borrowed(text.as_bytes())),
     };
     scheme.signed.iter().map(part).collect()
+}
+
+/// Returns the value that holds the signatures.
+fn signature_text<'request>(
+    scheme: &SignatureScheme,
+    request: SignedRequest<'request>,
+) -> Result<Cow<'request, str>, Rejection> {
+    match &scheme.location {
+        SignatureLocation::Header(name) => single_ascii_header(request.headers, name).map(Cow::Borrowed),
+        SignatureLocation::Pointer(pointer) => body_value(request.body, pointer).map(Cow::Owned),
+    }
+}
+
+/// Returns the string or number at `pointer`, which has the same length limit as a header.
+fn body_value(body: &[u8], pointer: &str) -> Result<String, Rejection> {
+    let Ok([Some(value)]) = pointer::find(body, [Some(pointer)]) else { return Err(Rejection::SignatureMissing) };
+    if value.len() > HEADER_BYTES_MAX { Err(Rejection::SignatureMalformed) } else { Ok(value) }
 }
 
 /// Returns the well-formed signatures in `header`. Fails if there are none or too many.
@@ -208,17 +243,15 @@ fn checked_timestamp<'request>(
     let text = match &rule.location {
         TimestampLocation::Header(name) => Cow::Borrowed(single_ascii_header(request.headers, name)?),
         TimestampLocation::Field(name) => {
-            let mut found = field_values(single_ascii_header(request.headers, &scheme.header)?, name);
+            let fields = signature_text(scheme, request)?;
+            let mut found = field_values(&fields, name);
             let first = found.next().ok_or(Rejection::SignatureMissing)?;
             if found.next().is_some() {
                 return Err(Rejection::SignatureRepeated);
             }
-            Cow::Borrowed(first)
+            Cow::Owned(first.to_owned())
         }
-        TimestampLocation::Pointer(pointer) => match pointer::find(request.body, [Some(pointer)]) {
-            Ok([found]) => Cow::Owned(found.ok_or(Rejection::SignatureMissing)?),
-            Err(pointer::NotJson) => return Err(Rejection::SignatureMissing),
-        },
+        TimestampLocation::Pointer(pointer) => Cow::Owned(body_value(request.body, pointer)?),
     };
     let is_numeric =
         !text.is_empty() && text.len() <= TIMESTAMP_DIGITS_MAX && text.bytes().all(|byte| byte.is_ascii_digit());

@@ -40,7 +40,10 @@ fn assert_invariants(manifest: &Manifest) {
         assert!(route.ordering != Ordering::Source || route.source_key.is_some());
         assert!(route.ordering == Ordering::Source || route.signal.is_some() || manifest.state.is_none());
         if let Verification::Signature { scheme, .. } = &route.verification {
-            assert!(scheme.signed.iter().any(SignedPart::covers_body), "the body is not signed");
+            if !scheme.signed.iter().any(SignedPart::covers_body) {
+                assert!(scheme.signed.contains(&SignedPart::Timestamp), "an unsigned body's token never expires");
+                assert!(route.app.is_none(), "the account is not signed");
+            }
             if scheme.timestamp.as_ref().is_some_and(|rule| !matches!(rule.location, TimestampLocation::Pointer(_))) {
                 assert!(scheme.signed.contains(&SignedPart::Timestamp), "the timestamp is not signed");
             }

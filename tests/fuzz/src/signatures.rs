@@ -34,8 +34,12 @@ const URL: &str = "https://hooks.example/in/n/r";
 /// Intake does not verify forms with more fields.
 const FORM_FIELDS_MAX: usize = 1_024;
 
-static PROVIDERS: LazyLock<BTreeMap<&str, Provider>> =
-    LazyLock::new(|| PRESETS.iter().map(|(name, text)| (*name, Provider::new(name, text))).collect());
+/// The presets whose signature or shared token is in a header.
+static PROVIDERS: LazyLock<BTreeMap<&str, Provider>> = LazyLock::new(|| {
+    let all = PRESETS.iter().map(|(name, text)| (*name, Provider::new(name, text)));
+    all.filter(|(_, provider)| ["{hex}", "{base64}", "{secret}"].iter().any(|&key| provider.headers.contains(key)))
+        .collect()
+});
 
 struct Provider {
     route: Route,

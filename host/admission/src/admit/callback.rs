@@ -54,7 +54,7 @@ impl Intake {
         let received = self.monotonic();
         let webhook = recipient.callback(&token, parts, bytes, &self.env)?;
         let span = self.start_span(parts, &webhook, started, received);
-        let accepted = self.accept(webhook, body_bytes, span, deadline).await?;
+        let accepted = self.accept(webhook, None, body_bytes, span, deadline).await?;
         // Another request may have used the URL since it was verified.
         if accepted.dedup == DedupStatus::Duplicate {
             return Err(Rejection::CallbackUsed);

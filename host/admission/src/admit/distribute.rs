@@ -192,12 +192,7 @@ impl Intake {
     /// (APP-21).
     async fn claim_signature(&self, claim: Option<SignatureClaim>, deadline: Instant) -> Result<bool, Rejection> {
         let Some(SignatureClaim { signed, accounts }) = claim else { return Ok(true) };
-        let claim = async {
-            let _slot = self.claiming.acquire().await;
-            self.store.signatures().claim(signed, accounts, self.env.now()).await
-        };
-        let result = timeout_at(deadline, claim).await.map_err(|_| Rejection::StoreBusy)?;
-        result.map_err(|error| self.store_rejection(&error))
+        self.claim(signed, accounts, deadline).await
     }
 
     /// Returns the response that the route declares.

@@ -278,3 +278,20 @@ fn integer_has_one_key_however_it_is_written() {
         assert_eq!(account(&KeyRule::Pointer("/id".to_owned()), &none, body.as_bytes()).as_deref(), Some(key));
     }
 }
+
+#[test]
+fn value_inside_base64_is_read_in_either_alphabet() {
+    let rule = KeyRule::Base64 { at: "/data".to_owned(), pointer: "/a".to_owned() };
+    for (data, expected) in [
+        ("eyJhIjoiPz8+In0=", Some("??>")),
+        ("eyJhIjoiPz8-In0=", Some("??>")),
+        ("eyJhIjoiPz8-In0", Some("??>")),
+        ("eyJhIjo3fQ==", Some("7")),
+        ("eyJiIjo3fQ==", None),
+        ("bm8gSlNPTg==", None),
+        ("not base64", None),
+    ] {
+        let body = format!(r#"{{"data":"{data}"}}"#);
+        assert_eq!(super::account(&rule, &HeaderMap::new(), body.as_bytes()).as_deref(), expected, "{data}");
+    }
+}

@@ -6,7 +6,7 @@
 
 use forebay_core::model::names::{RouteName, SecretName, TenantName};
 use forebay_core::model::signal::CALLBACK_PATH;
-use forebay_core::model::verification::Verification;
+use forebay_core::model::verification::{SignatureLocation, Verification};
 
 use crate::response::Rejection;
 use crate::routes::RouteEntry;
@@ -51,7 +51,10 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
                 Verification::Signature { .. } => {
                     " If it is correct, a proxy changes the body, or the route uses another provider's preset."
                 }
-                Verification::Plain | Verification::SharedToken { .. } | Verification::Basic { .. } => "",
+                Verification::Plain
+                | Verification::SharedToken { .. }
+                | Verification::QueryToken { .. }
+                | Verification::Basic { .. } => "",
             };
             if route.app.is_some() {
                 return format!(
@@ -106,7 +109,15 @@ fn for_callback(rejection: Rejection) -> &'static str {
 
 fn missing_signature(verification: &Verification, header_names: &[String]) -> String {
     let expected = match verification {
-        Verification::Signature { scheme, .. } => scheme.header.as_str(),
+        Verification::Signature { scheme, .. } => match &scheme.location {
+            SignatureLocation::Header(name) => name.as_str(),
+            SignatureLocation::Pointer(pointer) => {
+                return format!("The body is not JSON with a signature at `{pointer}`, its token and its time.");
+            }
+        },
+        Verification::QueryToken { parameter, .. } => {
+            return format!("The URL at the provider must end in `?{parameter}=`, followed by the secret.");
+        }
         Verification::SharedToken { header, .. } => header.as_str(),
         Verification::Basic { .. } | Verification::Plain => "authorization",
     };
@@ -124,7 +135,7 @@ fn missing_signature(verification: &Verification, header_names: &[String]) -> St
 
 fn general_advice(rejection: Rejection) -> &'static str {
     match rejection {
-        Rejection::SignatureRepeated => "A signature header was sent twice. Check whether a proxy duplicates it.",
+        Rejection::SignatureRepeated => "A signature or token was sent twice. Check whether a proxy duplicates it.",
         Rejection::SignatureMalformed => {
             "The signature or its timestamp has an unexpected format. Check that the route's `verify` matches the \
              provider, and that a secret is set there."
@@ -133,6 +144,7 @@ fn general_advice(rejection: Rejection) -> &'static str {
             "The signed timestamp is outside the route's window. This host's clock is wrong, or an old request was \
              replayed."
         }
+        Rejection::SignatureReused => "The one-time token has already come with another body. The request is forged.",
         Rejection::HandshakeMalformed => "The challenge is malformed. Check that `handshake` matches the provider.",
         Rejection::HandshakeDenied => "The verify token entered at the provider differs from the handshake's secret.",
         Rejection::PublicUrlUnset => "The provider signs the URL. Set `intake.public_url`.",

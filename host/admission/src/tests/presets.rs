@@ -39,6 +39,9 @@ struct Sender {
     signs: String,
     /// Templates of the authentication headers, which can also use `{hex}`, `{base64}` and `{secret}`.
     auth: BTreeMap<String, String>,
+    /// Template of the query, with its `?`.
+    #[serde(default)]
+    query: String,
     /// The expected acknowledgement.
     status: u16,
 }
@@ -54,7 +57,9 @@ struct Case {
     age_seconds: i64,
     signs: Option<String>,
     auth: Option<BTreeMap<String, String>>,
+    query: Option<String>,
     headers: BTreeMap<String, String>,
+    /// It can have `{hex}` if the signature does not cover it.
     body: String,
     status: Option<u16>,
     /// The type of each new Event, or `""` if it has none.
@@ -77,7 +82,7 @@ struct Provider {
 impl Provider {
     async fn start(name: &str, text: &str) -> Self {
         let route = preset_route(name, "");
-        let batches = route.event_list.is_some();
+        let batches = route.event_list.as_ref().is_some_and(|list| list.pointer.is_empty());
         let algorithm = if let Verification::Signature { scheme, .. } = &route.verification {
             scheme.algorithm
         } else {
@@ -121,7 +126,14 @@ impl Provider {
             headers.insert(name.clone(), self.render(value, case).replace("{hex}", &hex).replace("{base64}", &base64));
         }
         let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        self.harness.send(&request(case.method.as_deref().unwrap_or("POST"), &self.path, &headers, body)).await.status
+        let query = self.render(case.query.as_ref().unwrap_or(&self.file.sender.query), case).replace(' ', "%20");
+        let body = if case.body.contains("{hex}") {
+            self.render(&case.body, case).replace("{hex}", &hex).into_bytes()
+        } else {
+            body.to_vec()
+        };
+        let method = case.method.as_deref().unwrap_or("POST");
+        self.harness.send(&request(method, &format!("{}{query}", self.path), &headers, &body)).await.status
     }
 
     /// Returns all events, oldest first.
@@ -240,7 +252,8 @@ mod slow {
     #[test]
     fn any_signed_body_is_acknowledged_and_retrievable() {
         let cases = std::env::var("PROPTEST_CASES").map_or(1, |cases| cases.parse().unwrap());
-        for (name, text) in PRESETS {
+        // A body that lacks its signature is not authentic.
+        for (name, text) in PRESETS.iter().filter(|(name, _)| !preset_route(name, "").verification.is_single_use()) {
             let config =
                 ProptestConfig { cases, max_shrink_iters: 64, failure_persistence: None, ..ProptestConfig::default() };
             let result = TestRunner::new(config).run(&prop::collection::vec(bodies(), 32), |bodies| {

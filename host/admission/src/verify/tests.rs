@@ -23,11 +23,11 @@ const URI: &str = "https://www.example.com/webhook_uri";
 /// Signing time of the test requests, in Unix seconds.
 const SIGNED_AT: i64 = 1_700_000_000;
 
-/// The presets that use a signature.
+/// The presets that have a signature in a header.
 static SCHEMES: LazyLock<BTreeMap<&str, SignatureScheme>> = LazyLock::new(|| {
     let schemes = forebay_wasm::PRESETS.iter().filter_map(|(name, _)| {
         let Verification::Signature { scheme, .. } = preset_route(name, "").verification else { return None };
-        Some((*name, scheme))
+        scheme.location.header().is_some().then_some((*name, scheme))
     });
     schemes.collect()
 });
@@ -153,7 +153,7 @@ impl Case {
     /// Signs the request in its current state.
     fn sign(&mut self) {
         let value = HeaderValue::try_from(self.signature_header()).unwrap();
-        let header = self.scheme().header.clone();
+        let header = self.scheme().location.header().unwrap().clone();
         self.headers.insert(header, value);
     }
 
@@ -193,7 +193,7 @@ impl Case {
     }
 
     fn request(&self) -> SignedRequest<'_> {
-        SignedRequest { method: "POST", uri: URI, headers: &self.headers, body: &self.body }
+        SignedRequest { method: "POST", uri: URI, query: "", headers: &self.headers, body: &self.body }
     }
 }
 
@@ -306,7 +306,7 @@ fn invalid_timestamp_is_rejected() {
 fn required_headers_must_appear_exactly_once() {
     for name in signed_presets() {
         let scheme = preset_scheme(name);
-        let mut required = vec![&scheme.header];
+        let mut required = vec![scheme.location.header().unwrap()];
         required.extend(scheme.signed.iter().filter_map(|part| match part {
             SignedPart::Header(header) => Some(header),
             _ => None,
@@ -424,7 +424,7 @@ proptest! {
         bit in 0..8_u32,
     ) {
         let mut case = Case::signed(name);
-        let header = case.scheme().header.clone();
+        let header = case.scheme().location.header().unwrap().clone();
         let is_hex = case.scheme().encoding == SignatureEncoding::Hex;
         match target {
             0 => {
@@ -465,7 +465,7 @@ proptest! {
         let mut case = Case::signed(name);
         let value = if use_shape { shape.as_bytes() } else { &value };
         if let Ok(value) = HeaderValue::from_bytes(value) {
-            let header = case.scheme().header.clone();
+            let header = case.scheme().location.header().unwrap().clone();
             case.headers.insert(header, value.clone());
             prop_assert!(case.verify().is_err());
             case.headers.insert(HeaderName::from_static("x-slack-request-timestamp"), value.clone());

@@ -8,16 +8,17 @@ use std::path::Path;
 use anyhow::Context;
 use bytes::Bytes;
 use data_encoding::{BASE64, HEXLOWER};
-use forebay_core::encoding;
 use forebay_core::model::names::SecretName;
 use forebay_core::model::pack::{KeyRule, Route};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::{
-    Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureScheme, SignedPart, TimestampLocation,
-    TimestampUnit, Verification,
+    Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureLocation, SignatureScheme, SignedPart,
+    TimestampLocation, TimestampUnit, Verification,
 };
+use forebay_core::{encoding, pointer};
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 use super::keypair;
@@ -40,9 +41,9 @@ pub fn refresh_dedup_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::R
 /// Changes the value that `rule` selects. A missing value stays missing: the fixture may be testing that.
 fn refresh(fixture: &mut Fixture<'_>, rule: &KeyRule, now: Timestamp) -> anyhow::Result<()> {
     match rule {
-        // The key is a hash of the whole body, or a field of a form. Such bodies are not rewritten, so sending one
-        // again is a duplicate.
-        KeyRule::Body | KeyRule::Field(_) => Ok(()),
+        // The key is a hash of the whole body, or an encoded value. Such bodies are not rewritten, so sending one again
+        // is a duplicate.
+        KeyRule::Body | KeyRule::Field(_) | KeyRule::Base64 { .. } => Ok(()),
         KeyRule::Header(name) => {
             if let Some(key) = fixture.headers.get_mut(name) {
                 *key = HeaderValue::try_from(unique_key(key.to_str()?, now))?;
@@ -97,7 +98,7 @@ fn events<'b>(body: &'b mut Value, route: &Route) -> Vec<&'b mut Value> {
     }
 }
 
-/// Adds the headers that the route's verification requires.
+/// Adds the headers, query parameter or members of the body that the route's verification requires.
 ///
 /// `uri` is the full public URL of the route and `secret` is the secret's value. The `secrets` directory is used to
 /// locate private keys.
@@ -112,6 +113,13 @@ pub fn sign(fixture: &mut Fixture<'_>, uri: &str, secrets: &Path, secret: &str, 
             fixture.headers.insert(header, HeaderValue::from_bytes(secret.as_bytes())?);
             Ok(())
         }
+        Verification::QueryToken { parameter, .. } => {
+            let sent = form_urlencoded::parse(fixture.query.as_bytes()).filter(|(name, _)| name != parameter);
+            let mut query = form_urlencoded::Serializer::new(String::new());
+            query.extend_pairs(sent).append_pair(parameter, secret);
+            fixture.query = query.finish();
+            Ok(())
+        }
         Verification::Basic { .. } => {
             let credentials = format!("Basic {}", BASE64.encode(secret.as_bytes()));
             fixture.headers.insert(AUTHORIZATION, HeaderValue::try_from(credentials)?);
@@ -119,9 +127,16 @@ pub fn sign(fixture: &mut Fixture<'_>, uri: &str, secrets: &Path, secret: &str, 
         }
         Verification::Signature { scheme, secret: name } => {
             let time = set_timestamp(scheme, fixture, now)?;
+            if fixture.route.verification.is_single_use() {
+                set_token(scheme, fixture)?;
+            }
             let message = signed_payload(scheme, fixture, uri, &time)?;
             let signature = compute_signature(scheme.algorithm, &message, secrets, name, secret)?;
-            fixture.headers.insert(&scheme.header, HeaderValue::try_from(signature_header(scheme, &signature, &time))?);
+            let text = signature_header(scheme, &signature, &time);
+            match &scheme.location {
+                SignatureLocation::Header(name) => drop(fixture.headers.insert(name, HeaderValue::try_from(text)?)),
+                SignatureLocation::Pointer(pointer) => set_member(fixture, pointer, text.into())?,
+            }
             Ok(())
         }
     }
@@ -137,18 +152,38 @@ fn set_timestamp(scheme: &SignatureScheme, fixture: &mut Fixture<'_>, now: Times
         Some(TimestampLocation::Header(name)) => {
             fixture.headers.insert(name, HeaderValue::from(time));
         }
-        Some(TimestampLocation::Pointer(pointer)) => {
-            let mut body: Value = serde_json::from_slice(&fixture.body).context("the fixture's body is not JSON")?;
-            let missing = || format!("the fixture's body has no object for `{pointer}`");
-            let (parent, name) = pointer.rsplit_once('/').with_context(missing)?;
-            let object = body.pointer_mut(parent).and_then(Value::as_object_mut).with_context(missing)?;
-            object.insert(name.replace("~1", "/").replace("~0", "~"), time.into());
-            fixture.body = Bytes::from(serde_json::to_vec(&body)?);
-        }
+        Some(TimestampLocation::Pointer(pointer)) => set_member(fixture, pointer, time.into())?,
         // A field is part of the signature header, which `signature_header` writes.
         Some(TimestampLocation::Field(_)) | None => {}
     }
     Ok(time.to_string())
+}
+
+/// Writes a one-time token that no other body has.
+fn set_token(scheme: &SignatureScheme, fixture: &mut Fixture<'_>) -> anyhow::Result<()> {
+    let token = HEXLOWER.encode(digest(&SHA256, &fixture.body).as_ref());
+    let pointer =
+        scheme.signed.iter().find_map(|part| if let SignedPart::Pointer(at) = part { Some(at) } else { None });
+    set_member(fixture, pointer.context("the scheme signs no token")?, token.into())
+}
+
+/// Sets the value at `pointer` in the body, and adds the objects around it if they are missing.
+fn set_member(fixture: &mut Fixture<'_>, pointer: &str, value: Value) -> anyhow::Result<()> {
+    let mut body: Value = serde_json::from_slice(&fixture.body).context("the fixture's body is not JSON")?;
+    let mut place = &mut body;
+    for token in pointer.split('/').skip(1) {
+        let next = match place {
+            Value::Object(members) => {
+                let name = token.replace("~1", "/").replace("~0", "~");
+                Some(members.entry(name).or_insert_with(|| serde_json::json!({})))
+            }
+            other => other.pointer_mut(&format!("/{token}")),
+        };
+        place = next.with_context(|| format!("the fixture's body has no object for `{pointer}`"))?;
+    }
+    *place = value;
+    fixture.body = Bytes::from(serde_json::to_vec(&body)?);
+    Ok(())
 }
 
 /// Builds the payload to sign.
@@ -166,6 +201,10 @@ fn signed_payload(scheme: &SignatureScheme, fixture: &Fixture<'_>, uri: &str, ti
             SignedPart::Uri(_) => payload.extend_from_slice(uri.as_bytes()),
             SignedPart::Timestamp => payload.extend_from_slice(time.as_bytes()),
             SignedPart::Literal(text) => payload.extend_from_slice(text.as_bytes()),
+            SignedPart::Pointer(at) => {
+                let value = pointer::find(&fixture.body, [Some(at.as_str())]).ok().and_then(|[value]| value);
+                payload.extend(value.with_context(|| format!("the fixture's body has nothing at `{at}`"))?.bytes());
+            }
             SignedPart::Header(name) => {
                 let value = fixture.headers.get(name).with_context(|| format!("the fixture has no header `{name}`"))?;
                 payload.extend_from_slice(value.as_bytes());
@@ -258,6 +297,34 @@ mod tests {
             for (name, value) in provider.signature(SECRET, "msg_1", 1_700_000_000, body.as_bytes()) {
                 assert_eq!(fixture.headers[name], value.as_str(), "{preset}: {name}");
             }
+        }
+    }
+
+    #[test]
+    fn token_in_the_query_and_signature_in_the_body_pass_intake() {
+        for (preset, query, body) in [
+            ("mailchimp", "", "type=subscribe"),
+            ("mailchimp", "token=recorded&list=1", "type=subscribe"),
+            ("mailgun", "", r#"{"event-data":{}}"#),
+            ("mailgun", "", r#"{"signature":{"timestamp":"1","token":"recorded","signature":"00"}}"#),
+        ] {
+            let manifest = manifest(&format!("verify = '{preset}'\nsecret = 's'"));
+            let mut fixture = Fixture { query: query.to_owned(), ..fixture(&manifest, &[], body) };
+            sign(&mut fixture, "", Path::new("secrets"), SECRET, NOW).unwrap();
+            let Fixture { route, query, headers, body } = fixture;
+            assert!(!format!("{query} {body:?}").contains("recorded"), "{preset}");
+            let sample = forebay_admission::Sample {
+                tenant: "default".parse().unwrap(),
+                pack: manifest.name.clone(),
+                generation: forebay_core::model::pack::GenerationNumber(1),
+                route,
+                query,
+                headers,
+                body,
+                received_at: NOW,
+                entropy: [0; 10],
+            };
+            assert!(sample.is_authentic("", &[forebay_platform::secrets::Secret::new(SECRET.as_bytes())]), "{preset}");
         }
     }
 

@@ -107,17 +107,17 @@ impl FixtureSender {
         let now = self.env.now();
         // The host would otherwise take every further send of the fixture for a duplicate, and start no run.
         sign::refresh_dedup_key(&mut fixture, now)?;
-        let separator = if fixture.query.is_empty() { "" } else { "?" };
         // An *app* is a provider to which tenants connect their accounts. All tenants share its route, so the URL names
         // none.
         let tenant = if fixture.route.app.is_some() { String::new() } else { format!("{}/", self.tenant) };
-        let path = format!("/in/{tenant}{}{separator}{}", fixture.route.path, fixture.query);
+        let path = format!("/in/{tenant}{}", fixture.route.path);
         if let Some(secret) = fixture.route.verification.secret() {
-            let uri = format!("{}{path}", self.public_url.as_deref().unwrap_or_default());
+            let uri =
+                format!("{}{}", self.public_url.as_deref().unwrap_or_default(), with_query(&path, &fixture.query));
             let secret = self.secret(fixture.route, secret.as_str())?;
             sign::sign(&mut fixture, &uri, &self.secrets, &secret, now)?;
         }
-        let url = format!("http://{}{path}", self.intake);
+        let url = format!("http://{}{}", self.intake, with_query(&path, &fixture.query));
         let response =
             http_client(&url.parse()?, None)?.post(url).headers(fixture.headers).body(fixture.body).send().await?;
         let status = response.status();
@@ -147,6 +147,10 @@ impl FixtureSender {
         let text = encoding::decode(&bytes).with_context(context)?;
         Ok(sign::first_secret(&text)?.to_owned())
     }
+}
+
+fn with_query(path: &str, query: &str) -> String {
+    if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
 }
 
 /// Returns `true` if the fixture needs fresh state, a simulated clock or stubbed destinations to be repeatable, or an

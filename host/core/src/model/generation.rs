@@ -160,6 +160,7 @@ fn describe_key(rule: &KeyRule) -> Value {
         KeyRule::Body => json!("body"),
         KeyRule::BodyExcept(fields) => json!({"body_except": fields}),
         KeyRule::Field(name) => json!({"field": name}),
+        KeyRule::Base64 { at, pointer } => json!({"base64": [at, pointer]}),
         KeyRule::First(rules) => json!({"first": Vec::from_iter(rules.iter().map(describe_key))}),
         KeyRule::When { flag, then } => json!({"when": {"flag": describe_key(flag), "then": describe_key(then)}}),
     }

@@ -29,6 +29,10 @@ pub enum Handshake {
     Discord,
     /// Unsigned `HEAD`; the host returns `200` (Intercom).
     Head,
+    /// Unsigned `GET` without a challenge; the host returns `200` (Mailchimp).
+    Get,
+    /// Unsigned `webhook_id=…` form; the host returns `200`.
+    WooCommerce,
 }
 
 impl Handshake {
@@ -42,7 +46,9 @@ impl Handshake {
             | Handshake::Slack
             | Handshake::Zoom
             | Handshake::Discord
-            | Handshake::Head => None,
+            | Handshake::Head
+            | Handshake::Get
+            | Handshake::WooCommerce => None,
         }
     }
 

@@ -536,6 +536,13 @@ pub enum KeyRule {
     BodyExcept(Vec<String>),
     /// A field of a URL-encoded form.
     Field(String),
+    /// A value in a JSON document that the body carries in base64.
+    Base64 {
+        /// Pointer to the encoded string.
+        at: String,
+        /// Pointer into the decoded document.
+        pointer: String,
+    },
     /// The first of these rules that yields a value.
     First(Vec<KeyRule>),
     /// The value of `then`, but only if that of `flag` is `true`, as a boolean or as text.

@@ -18,12 +18,19 @@ pub enum Verification {
         /// Secret that holds the accepted tokens.
         secret: SecretName,
     },
+    /// A parameter of the query carries the secret itself, for providers that can only be given a URL.
+    QueryToken {
+        /// Name of the parameter.
+        parameter: String,
+        /// Secret that holds the accepted tokens.
+        secret: SecretName,
+    },
     /// HTTP Basic authentication (RFC 7617).
     Basic {
         /// Secret that holds the accepted `user:password` pairs.
         secret: SecretName,
     },
-    /// A header carries a signature over the request.
+    /// The request carries a signature.
     Signature {
         /// Signature scheme.
         scheme: SignatureScheme,
@@ -38,6 +45,7 @@ impl Verification {
         match self {
             Verification::Plain => None,
             Verification::SharedToken { secret, .. }
+            | Verification::QueryToken { secret, .. }
             | Verification::Basic { secret }
             | Verification::Signature { secret, .. } => Some(secret),
         }
@@ -46,6 +54,12 @@ impl Verification {
     /// Returns `true` if the signature covers a form's `payload` field instead of the raw form.
     pub fn signs_payload(&self) -> bool {
         matches!(self, Verification::Signature { scheme, .. } if scheme.signed.contains(&SignedPart::Payload))
+    }
+
+    /// Returns `true` if the signature covers a one-time token instead of the body. Intake then accepts each signature
+    /// with only one body (ADM-10).
+    pub fn is_single_use(&self) -> bool {
+        matches!(self, Verification::Signature { scheme, .. } if !scheme.signed.iter().any(SignedPart::covers_body))
     }
 
     /// Returns `true` if the signature covers the request URL.
@@ -60,9 +74,9 @@ impl Verification {
 pub struct SignatureScheme {
     /// Signature algorithm.
     pub algorithm: Algorithm,
-    /// The header that carries the signature or signatures.
-    pub header: HeaderName,
-    /// Format of the header value.
+    /// Location of the signature or signatures.
+    pub location: SignatureLocation,
+    /// Format of the value there.
     pub form: SignatureFormat,
     /// Encoding of each signature.
     pub encoding: SignatureEncoding,
@@ -70,6 +84,25 @@ pub struct SignatureScheme {
     pub signed: Vec<SignedPart>,
     /// Timestamp validation, if the scheme has a timestamp.
     pub timestamp: Option<TimestampRule>,
+}
+
+/// Location of a signature in a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SignatureLocation {
+    /// A header.
+    Header(HeaderName),
+    /// An RFC 6901 pointer into the JSON body, which the signature therefore cannot cover.
+    Pointer(String),
+}
+
+impl SignatureLocation {
+    /// Returns the header, unless the signature is in the body.
+    pub fn header(&self) -> Option<&HeaderName> {
+        match self {
+            Self::Header(name) => Some(name),
+            Self::Pointer(_) => None,
+        }
+    }
 }
 
 /// Algorithm of a [`SignatureScheme`].
@@ -157,6 +190,8 @@ pub enum SignedPart {
     Timestamp,
     /// A header's value.
     Header(HeaderName),
+    /// The string or number at an RFC 6901 pointer into the JSON body.
+    Pointer(String),
     /// A literal string.
     Literal(String),
 }

@@ -79,9 +79,6 @@ impl PreviousSecret {
 impl Credentials {
     /// Checks that the webhooks of `app` are not verified with its client secret, which also signs tokens and proofs.
     ///
-    /// This is for routes with a *handshake*, in which a provider tests the URL by having the host sign a challenge.
-    /// Anyone can send a challenge, and so could have a value of their choice signed with the client secret.
-    ///
     /// # Errors
     ///
     /// [`TenantError::Conflict`] if the app is missing or unreadable, or has no `webhook_secrets`.
@@ -89,7 +86,7 @@ impl Credentials {
         let active = self.active(&*self.app_entry(app.as_str())?)?;
         if app_client(app.as_str(), &active.document)?.webhook_secrets.is_empty() {
             return Err(TenantError::Conflict(format!(
-                "the handshake must not sign with the client secret of app `{app}`: set its `webhook_secrets`"
+                "the route must not use the client secret of app `{app}`: set its `webhook_secrets`"
             )));
         }
         Ok(())

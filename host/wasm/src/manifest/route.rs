@@ -110,6 +110,19 @@ enum RawKey {
     First(#[schemars(length(min = 2, max = 8))] Vec<RawLocation>),
     #[serde(rename = "body_except")]
     BodyExcept(#[schemars(length(min = 1, max = 8))] Vec<String>),
+    Base64(RawBase64),
+}
+
+/// A value in a JSON document that the body carries in base64.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawBase64 {
+    /// JSON pointer to the encoded string.
+    #[schemars(example = &"/message/data")]
+    at: Pointer,
+    /// JSON pointer into the decoded document.
+    #[schemars(example = &"/id")]
+    pointer: Pointer,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -128,6 +141,7 @@ enum RawAccount {
     Outer(Pointer),
     Field(String),
     First(#[schemars(length(min = 2, max = 16))] Vec<RawAlternative>),
+    Base64(RawBase64),
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -358,7 +372,14 @@ impl RawKey {
             Self::Field(name) => Ok(KeyRule::Field(name)),
             Self::First(locations) => Ok(KeyRule::First(locations.into_iter().map(RawLocation::into_rule).collect())),
             Self::BodyExcept(names) => unique(key, names).map(KeyRule::BodyExcept),
+            Self::Base64(location) => Ok(location.into_rule()),
         }
+    }
+}
+
+impl RawBase64 {
+    fn into_rule(self) -> KeyRule {
+        KeyRule::Base64 { at: self.at.0, pointer: self.pointer.0 }
     }
 }
 
@@ -369,6 +390,7 @@ impl RawAccount {
             Self::Outer(pointer) => AccountRule::PerRequest(KeyRule::Pointer(pointer.0)),
             Self::Field(name) => AccountRule::PerRequest(KeyRule::Field(name)),
             Self::Pointer(pointer) => AccountRule::PerEvent(KeyRule::Pointer(pointer.0)),
+            Self::Base64(location) => AccountRule::PerEvent(location.into_rule()),
             Self::First(all) => {
                 AccountRule::PerEvent(KeyRule::First(all.into_iter().map(RawAlternative::into_rule).collect()))
             }
@@ -445,6 +467,9 @@ fn check_secrets(route: &Route) -> Result<(), Invalid> {
     }
     if route.registered_secret().is_some() && matches!(route.verification, Verification::Basic { .. }) {
         return invalid("verify", "cannot be `basic` with `registered`: use a signature or a shared token");
+    }
+    if route.app.is_some() && route.verification.is_single_use() {
+        return invalid("verify", "must sign the body with `app`: a request could otherwise name any account");
     }
     // A handshake is the challenge with which a provider tests the URL. An app's route is exempt, because it is
     // verified with the app's own secrets, whatever their name.

@@ -6,7 +6,8 @@ use forebay_core::model::pack::*;
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::step::StepResponse;
 use forebay_core::model::verification::{
-    Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureScheme, SignedPart, Verification,
+    Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureLocation, SignatureScheme,
+    SignedPart, Verification,
 };
 use http::HeaderName;
 
@@ -52,7 +53,7 @@ fn reports_several_problems_at_once() {
         "verify = 'hmac'\nsource_key = {}\nkeep_headers = [1]\nresponse = 2.5",
         expect![[r#"
         pack.toml line 5: `routes[0].verify` must be a table or one of plain, basic, discord, dropbox, gitea, github, gitlab, hubspot, intercom, jira, linear, meta, paddle, pagerduty, sendgrid, shopify, slack, square, standard-webhooks, stripe, twilio, x, zendesk, zoom
-        pack.toml line 6: `routes[0].source_key` must have exactly one of the keys header, pointer, pointers, field, first, body_except
+        pack.toml line 6: `routes[0].source_key` must have exactly one of the keys header, pointer, pointers, field, first, body_except, base64
         pack.toml line 7: `routes[0].keep_headers[0]` must be a string
         pack.toml line 8: `routes[0].response` must be a table or one of receipt, flow"#]],
     );
@@ -168,7 +169,7 @@ fn parses_custom_signature_scheme() {
     assert_eq!(secret.as_str(), "s");
     let expected = SignatureScheme {
         algorithm: Algorithm::Hmac { hash: SignatureHash::Sha512, key: KeyFormat::Raw },
-        header: HeaderName::from_static("x-sig"),
+        location: SignatureLocation::Header(HeaderName::from_static("x-sig")),
         form: SignatureFormat::Fields("v1".to_owned()),
         encoding: SignatureEncoding::Base64,
         signed: vec![
@@ -263,7 +264,9 @@ fn rejects_keys_without_effect() {
     );
     assert_route_rejected(
         "verify = { scheme = \"shared-token\", header = \"x-token\", hash = \"sha256\" }\nsecret = \"s\"",
-        expect!["pack.toml line 5: `routes[0].verify` accepts only `scheme` and `header` for a shared token"],
+        expect![
+            "pack.toml line 5: `routes[0].verify` accepts only `scheme` and `header` or `query` for a shared token"
+        ],
     );
 }
 

@@ -1,15 +1,16 @@
 //! Validates a route's `verify` key, which says how webhooks are authenticated, and its `handshake` key, which names
 //! the challenge with which a provider tests the URL before it sends any.
 //!
-//! Every signature scheme has a key and covers the body. A timestamp is only checked if it is signed.
+//! Every signature scheme has a key, and covers either the body or a one-time token and its time. A timestamp is only
+//! checked if it is signed.
 
 use std::time::Duration;
 
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{RouteName, SecretName};
 use forebay_core::model::verification::{
-    Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureScheme, SignedPart,
-    TimestampLocation, TimestampRule, TimestampUnit, UriForm, Verification,
+    Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureLocation, SignatureScheme,
+    SignedPart, TimestampLocation, TimestampRule, TimestampUnit, UriForm, Verification,
 };
 use http::HeaderName;
 use schemars::JsonSchema;
@@ -37,8 +38,12 @@ pub(super) struct RawScheme {
     #[schemars(example = &"hmac")]
     scheme: SchemeName,
     /// Header that holds the signature or token.
-    #[schemars(example = &"x-signature")]
-    header: Parsed<HeaderName>,
+    header: Option<Parsed<HeaderName>>,
+    /// In place of `header`: the query parameter that holds a shared token.
+    #[schemars(length(min = 1, max = 64))]
+    query: Option<String>,
+    /// In place of `header`: a JSON pointer to a signature in the body.
+    pointer: Option<Pointer>,
     /// Hash function of an HMAC. Defaults to `sha256`.
     hash: Option<SignatureHash>,
     /// Format of an HMAC's secret. Defaults to `raw`.
@@ -75,6 +80,7 @@ enum RawSignedPart {
     UriHubspot,
     Timestamp,
     Header(Parsed<HeaderName>),
+    Pointer(Pointer),
     Literal(String),
 }
 
@@ -105,6 +111,8 @@ pub(super) enum HandshakeName {
     Zoom,
     Discord,
     Head,
+    Get,
+    Woocommerce,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -145,14 +153,20 @@ pub(super) fn check_verify(verify: RawVerify, secret: Option<SecretName>) -> Res
 
 impl RawScheme {
     fn check(self, secret: SecretName) -> Result<Verification, Invalid> {
-        let Self { scheme, header: Parsed(header), hash, key, form, encoding, signed, timestamp } = self;
+        let Self { scheme, header, query, pointer, hash, key, form, encoding, signed, timestamp } = self;
         let has_hmac_keys = hash.is_some() || key.is_some();
         let has_signature_keys = form.is_some() || encoding.is_some() || signed.is_some() || timestamp.is_some();
         let algorithm = match scheme {
-            SchemeName::SharedToken if has_hmac_keys || has_signature_keys => {
-                return invalid("verify", "accepts only `scheme` and `header` for a shared token");
+            SchemeName::SharedToken if has_hmac_keys || has_signature_keys || pointer.is_some() => {
+                return invalid("verify", "accepts only `scheme` and `header` or `query` for a shared token");
             }
-            SchemeName::SharedToken => return Ok(Verification::SharedToken { header, secret }),
+            SchemeName::SharedToken => {
+                return match (header, query) {
+                    (Some(Parsed(header)), None) => Ok(Verification::SharedToken { header, secret }),
+                    (None, Some(parameter)) => Ok(Verification::QueryToken { parameter, secret }),
+                    _ => invalid("verify", "must have exactly one of the keys header, query"),
+                };
+            }
             SchemeName::Hmac => {
                 Algorithm::Hmac { hash: hash.unwrap_or(SignatureHash::Sha256), key: key.unwrap_or(KeyFormat::Raw) }
             }
@@ -160,14 +174,23 @@ impl RawScheme {
             SchemeName::EcdsaP256 => Algorithm::EcdsaP256,
             SchemeName::Ed25519 => Algorithm::Ed25519,
         };
+        let location = match (header, pointer, query) {
+            (Some(header), None, None) => SignatureLocation::Header(header.0),
+            (None, Some(pointer), None) => SignatureLocation::Pointer(pointer.0),
+            (_, _, Some(_)) => return invalid("verify.query", "is only for `scheme = \"shared-token\"`"),
+            _ => return invalid("verify", "must have exactly one of the keys header, pointer"),
+        };
         let Some(encoding) = encoding else {
             return invalid("verify.encoding", "is missing: add e.g. `encoding = \"hex\"`");
         };
         let form = form.unwrap_or(SignatureFormat::Prefixed(String::new()));
         let timestamp = timestamp.map(|rule| rule.check(&form)).transpose()?;
         let signed = signed.map_or(vec![SignedPart::Body], |parts| parts.into_iter().map(signed_part).collect());
-        check_coverage(&signed, timestamp.as_ref())?;
-        let scheme = SignatureScheme { algorithm, header, form, encoding, signed, timestamp };
+        match location {
+            SignatureLocation::Header(_) => check_coverage(&signed, timestamp.as_ref())?,
+            SignatureLocation::Pointer(_) => check_single_use(&signed, timestamp.as_ref())?,
+        }
+        let scheme = SignatureScheme { algorithm, location, form, encoding, signed, timestamp };
         Ok(Verification::Signature { scheme, secret })
     }
 }
@@ -183,6 +206,7 @@ fn signed_part(part: RawSignedPart) -> SignedPart {
         RawSignedPart::UriHubspot => SignedPart::Uri(UriForm::HubSpot),
         RawSignedPart::Timestamp => SignedPart::Timestamp,
         RawSignedPart::Header(name) => SignedPart::Header(name.0),
+        RawSignedPart::Pointer(pointer) => SignedPart::Pointer(pointer.0),
         RawSignedPart::Literal(text) => SignedPart::Literal(text),
     }
 }
@@ -206,6 +230,19 @@ fn check_coverage(signed: &[SignedPart], timestamp: Option<&TimestampRule>) -> R
         (true, Some(_)) | (false, None | Some(TimestampLocation::Pointer(_))) => Ok(()),
         (false, Some(_)) => invalid("verify.timestamp", "is not in `signed`: an unsigned timestamp can be forged"),
     }
+}
+
+/// Checks that a signature in the body covers a token, which makes it unique, and a timestamp, which bounds the time
+/// for which intake has to remember it.
+fn check_single_use(signed: &[SignedPart], timestamp: Option<&TimestampRule>) -> Result<(), Invalid> {
+    const KEY: &str = "verify.signed";
+    if signed.iter().any(SignedPart::covers_body) || !signed.iter().any(|part| matches!(part, SignedPart::Pointer(_))) {
+        return invalid(KEY, "must contain the `{ pointer = \"..\" }` of a one-time token, in place of the body");
+    }
+    if timestamp.is_none() || !signed.contains(&SignedPart::Timestamp) {
+        return invalid(KEY, "must contain \"timestamp\", with its location in `timestamp`: a token must expire");
+    }
+    Ok(())
 }
 
 impl RawTimestamp {
@@ -247,6 +284,8 @@ pub(super) fn check_handshake(
         NameOr::Name(HandshakeName::Zoom) => Handshake::Zoom,
         NameOr::Name(HandshakeName::Discord) => Handshake::Discord,
         NameOr::Name(HandshakeName::Head) => Handshake::Head,
+        NameOr::Name(HandshakeName::Get) => Handshake::Get,
+        NameOr::Name(HandshakeName::Woocommerce) => Handshake::WooCommerce,
     };
     // Some providers expect the answer to their challenge to be signed with the route's secret.
     if handshake.uses_route_secret() && verification.secret().is_none() {

@@ -24,7 +24,7 @@ impl TestVector {
             }
             Some(_) | None => self.signature.clone(),
         };
-        case.headers.insert(&scheme.header, HeaderValue::try_from(value).unwrap());
+        case.headers.insert(scheme.location.header().unwrap(), HeaderValue::try_from(value).unwrap());
         if let Some(id) = &self.id {
             case.add("webhook-id", id.as_bytes());
         }
@@ -58,7 +58,7 @@ impl TestVector {
 }
 
 /// Presets for which we have no published vector. The cases in their files cover them.
-const UNPUBLISHED: [&str; 7] = ["gitea", "intercom", "paddle", "pagerduty", "linear", "discord", "x"];
+const UNPUBLISHED: [&str; 8] = ["gitea", "intercom", "paddle", "pagerduty", "linear", "discord", "x", "woocommerce"];
 
 // ADM-4
 #[test]
