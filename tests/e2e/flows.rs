@@ -23,6 +23,7 @@ mod large;
 mod monitoring;
 mod notifications;
 mod presets;
+mod providers;
 mod resident;
 mod runs;
 mod servers;

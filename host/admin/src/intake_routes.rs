@@ -55,6 +55,7 @@ impl IntakeRoutes {
             Verification::SharedToken { .. } | Verification::QueryToken { .. } => "token",
             Verification::Basic { .. } => "basic",
             Verification::Signature { .. } => "signature",
+            Verification::Jwt { .. } => "jwt",
         };
         let app = entry.route.app.as_ref().map(|app| app.name.clone());
         let url = format!("{base}{}", entry.path());

@@ -33,6 +33,7 @@ use forebay_core::model::pack::{AckResponse, Manifest};
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::StepResponse;
 use forebay_core::model::storage::QuotaLevel;
+use forebay_core::model::verification::Verification;
 use forebay_platform::env::{self, Env};
 use forebay_platform::listener::{self, Connection, Listener, ServeOptions};
 use forebay_platform::rate_limited_log::RateLimitedLog;
@@ -45,6 +46,7 @@ use http::header::EXPECT;
 use http::request::Parts;
 use http::{Method, Request, Response, Uri};
 use http_body_util::Full;
+use jsonwebtoken::DecodingKey;
 use metrics::gauge;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -57,6 +59,7 @@ use super::apps::Apps;
 use super::body;
 use super::budget::{Budget, RequestPermit};
 use super::handshake;
+use super::issuer_keys::IssuerKeys;
 use super::metrics::{BYTES_IN_FLIGHT, IN_FLIGHT, IntakeMetrics, UPLOAD_BYTES, WAITING};
 use super::pages;
 use super::rejections::RejectionLog;
@@ -64,7 +67,7 @@ use super::response::{self, Accepted, DedupStatus, HandshakeReply, Rejection};
 use super::routes::{RouteEntry, RouteTable};
 use super::uploads::{Upload, Uploads};
 use super::validate::{IdEntropy, Submission, TokenUse, ValidatedRequest, resolve_aliases};
-use super::verify::SignedDigest;
+use super::verify::{SignedDigest, jwt};
 use super::{IntakeDeps, IntakeOptions};
 
 /// Time beyond the request deadline that shutdown waits for in-flight requests.
@@ -94,6 +97,7 @@ pub(super) struct Intake {
     store: Store,
     routes: RouteTable,
     secrets: Secrets,
+    issuer_keys: IssuerKeys,
     parse_manifest: fn(&str) -> Option<Manifest>,
     env: Env,
     metrics: IntakeMetrics,
@@ -122,7 +126,9 @@ impl Intake {
     /// Creates the shared state. Metric handles bind to the currently installed recorder.
     pub(super) fn new(options: IntakeOptions, deps: IntakeDeps) -> Arc<Self> {
         let IntakeDeps { store, routes, secrets, apps, parse_manifest, rejections, env } = deps;
+        let client = apps.credentials().operator_client().clone();
         Arc::new(Self {
+            issuer_keys: IssuerKeys::new(client, options.stand_in_key.as_deref(), env.clone()),
             budget: Budget::new(&options, gauge!(IN_FLIGHT), gauge!(BYTES_IN_FLIGHT)),
             uploads: Uploads::new(options.upload_bytes_max, gauge!(UPLOAD_BYTES)),
             answers: Answers::new(&options, store.clone(), gauge!(WAITING)),
@@ -277,6 +283,7 @@ impl Intake {
         let entry = entry.ok_or(Rejection::NoRoute)?;
 
         let deadline = env::deadline(self.options.deadline);
+        let issuer_key = self.issuer_key(&entry, parts, connection, deadline).await?;
         let (bytes, upload) =
             self.receive(body, self.options.body_bytes_max, entry.tenant.as_ref(), connection, deadline).await?;
         let body_bytes = bytes.len();
@@ -285,6 +292,7 @@ impl Intake {
         let Verifier { secrets, owner } = self.verifier(&entry)?;
         let submission = Submission {
             secrets,
+            issuer_key,
             uri: self.signed_uri(&entry, &parts.uri)?,
             query: parts.uri.query().unwrap_or_default().to_owned(),
             entry: entry.clone(),
@@ -543,6 +551,26 @@ impl Intake {
         // For a duplicate, the store returns the ID of the earlier Event, and this request has created no run.
         accepted.new_run = (accepted.events[0] == first_event).then_some(first_run);
         Ok(accepted)
+    }
+
+    /// Returns the key that the request's JSON Web Token names, if the route needs one.
+    async fn issuer_key(
+        &self,
+        entry: &RouteEntry,
+        parts: &Parts,
+        connection: &Connection,
+        deadline: Instant,
+    ) -> Result<Option<Arc<DecodingKey>>, Rejection> {
+        let Verification::Jwt { scheme, .. } = &entry.route.verification else { return Ok(None) };
+        let id = jwt::key_id(&parts.headers)?;
+        tokio::select! {
+            biased;
+            key = timeout_at(deadline, self.issuer_keys.find(&scheme.jwks_url, &id)) => {
+                key.map_err(|_| Rejection::KeysUnavailable)?.map(Some)
+            }
+            () = connection.evicted() => Err(Rejection::ConnectionsFull),
+            () = self.grace_ended.cancelled() => Err(Rejection::Stopping),
+        }
     }
 
     fn verifier(&self, entry: &RouteEntry) -> Result<Verifier, Rejection> {

@@ -232,9 +232,11 @@ impl Apps {
     /// Returns the secrets of a route of `app`.
     ///
     /// The app's OAuth2 client secret must neither sign a value that the caller of a handshake chooses, nor be put into
-    /// a URL. Such routes therefore need separate webhook secrets (ADM-9).
+    /// a URL (ADM-9), and it names no sender of a JSON Web Token. Such routes therefore need separate webhook secrets.
     pub(super) fn secrets(&self, app: &CredentialName, route: &Route) -> Result<Arc<[Secret]>, TenantError> {
-        if route.signing_handshake().is_some() || matches!(route.verification, Verification::QueryToken { .. }) {
+        if route.signing_handshake().is_some()
+            || matches!(route.verification, Verification::QueryToken { .. } | Verification::Jwt { .. })
+        {
             self.credentials().require_webhook_secrets(app)?;
         }
         self.credentials().webhook_secrets(app)

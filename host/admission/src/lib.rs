@@ -6,6 +6,7 @@
 //! ```text
 //! router ──► admit ──► routes     look up the pack and generation, or 404
 //!                      handshake  respond to a provider's URL verification
+//!                      issuer_keys  find the key of a JSON Web Token, or 401, 503
 //!                      body       read the raw bytes within the upload pool, or 413, 408, 400, 503
 //!                      validate ─► verify   check the signature over the raw bytes, or 401
 //!                      (pure)      keys     extract the keys and type, and flag anomalies
@@ -46,6 +47,7 @@ mod budget;
 mod form;
 mod hand_over;
 mod handshake;
+mod issuer_keys;
 mod keys;
 mod metrics;
 mod pages;
@@ -73,6 +75,7 @@ use forebay_platform::listener::Listener;
 use forebay_platform::secrets::Secrets;
 use forebay_store::Store;
 pub use form::payload as form_payload;
+pub use issuer_keys::STAND_IN_KEY_ID;
 pub use metrics::describe;
 pub use recipient::Recipient;
 pub use rejections::RejectionLog;
@@ -107,6 +110,8 @@ pub struct IntakeOptions {
     pub deadline: Duration,
     /// External base URL of the listener, without a path. Required by schemes that sign the URL.
     pub public_url: Option<String>,
+    /// An uncompressed P-256 point that is trusted as a key of every issuer of JSON Web Tokens. Only for `forebay dev`.
+    pub stand_in_key: Option<Vec<u8>>,
 }
 
 /// The components that intake uses.

@@ -23,7 +23,7 @@ pub(super) fn of_webhook(
         return Ok(None);
     }
     let names = match verification {
-        Verification::Plain | Verification::Basic { .. } => Vec::new(),
+        Verification::Plain | Verification::Basic { .. } | Verification::Jwt { .. } => Vec::new(),
         Verification::SharedToken { header, .. } => vec![header.as_str()],
         Verification::QueryToken { parameter, .. } => vec![parameter.as_str()],
         Verification::Signature { scheme, .. } => {

@@ -86,6 +86,10 @@ rejections! {
         SignatureMismatch "signature_mismatch"
         /// The signature's one-time token has been used with another body.
         SignatureReused "signature_reused"
+        /// A valid JSON Web Token is meant for another audience.
+        AudienceMismatch "audience_mismatch"
+        /// A valid JSON Web Token names another sender.
+        SenderMismatch "sender_mismatch"
     }
     BAD_REQUEST "handshake_malformed" "The handshake challenge is too long or malformed." {
         /// The challenge has an invalid length or invalid characters.
@@ -172,6 +176,8 @@ rejections! {
         SecretInvalid "secret_invalid"
         /// The route's signature covers the URL, but `intake.public_url` is not set.
         PublicUrlUnset "public_url_unset"
+        /// The keys of a JSON Web Token's issuer cannot be fetched.
+        KeysUnavailable "keys_unavailable"
     }
     SERVICE_UNAVAILABLE "quota_exceeded"
     "The tenant has reached its storage quota, so the request was not stored. Retry later, or ask the operator to raise the quota." {

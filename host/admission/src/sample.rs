@@ -50,7 +50,14 @@ impl Sample<'_> {
     /// Returns whether the request, if posted to `uri`, passes the route's verification with one of `secrets`.
     pub fn is_authentic(self, uri: &str, secrets: &[Secret]) -> bool {
         let headers = resolve_aliases(self.route, self.headers);
-        let request = SignedRequest { method: "POST", uri, query: &self.query, headers: &headers, body: &self.body };
+        let request = SignedRequest {
+            method: "POST",
+            uri,
+            query: &self.query,
+            headers: &headers,
+            body: &self.body,
+            issuer_key: None,
+        };
         verify(&self.route.verification, request, secrets, self.received_at).is_ok()
     }
 
@@ -98,6 +105,7 @@ impl Sample<'_> {
             headers: resolve_aliases(self.route, self.headers.clone()),
             body: self.body.clone(),
             secrets: Arc::new([]),
+            issuer_key: None,
             time: self.received_at.into(),
             // These are the random parts of the IDs of the receipt, the first event and its run.
             entropy: [self.entropy; 3],

@@ -7,6 +7,7 @@ mod client;
 pub(super) mod fixture;
 mod handshake;
 mod hostile;
+mod jwt;
 mod overload;
 mod presets;
 mod rejections;

@@ -26,6 +26,7 @@ use forebay_platform::secrets::Secret;
 use forebay_store::{AccountEvents, NewEvent, Webhook};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, Method};
+use jsonwebtoken::DecodingKey;
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 
@@ -54,6 +55,8 @@ pub(super) struct Submission {
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
     pub(super) secrets: Arc<[Secret]>,
+    /// The published key that the request's JSON Web Token names.
+    pub(super) issuer_key: Option<Arc<DecodingKey>>,
     pub(super) time: WallTime,
     pub(super) entropy: IdEntropy,
 }
@@ -116,6 +119,7 @@ impl Submission {
             query: &self.query,
             headers: &self.headers,
             body: &self.body,
+            issuer_key: self.issuer_key.as_deref(),
         };
         let mut now = self.time.trusted;
         let mut verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);

@@ -9,6 +9,7 @@
 //! - Verification never panics, and its cost is bounded by the request size and the number of secrets.
 
 mod form;
+pub(super) mod jwt;
 mod key;
 mod url;
 
@@ -23,6 +24,7 @@ use forebay_core::model::verification::{
 use forebay_platform::secrets::Secret;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName};
+use jsonwebtoken::DecodingKey;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
@@ -41,9 +43,6 @@ const SIGNATURES_MAX: usize = 8;
 /// Maximum digits in a signature timestamp. In milliseconds, this reaches beyond the year 30,000.
 const TIMESTAMP_DIGITS_MAX: usize = 15;
 
-/// Prefix of HTTP Basic credentials, matched case-insensitively.
-const BASIC_PREFIX: &str = "basic ";
-
 /// The parts of a request that a signature can cover.
 #[derive(Clone, Copy)]
 pub(super) struct SignedRequest<'request> {
@@ -54,6 +53,8 @@ pub(super) struct SignedRequest<'request> {
     pub(super) query: &'request str,
     pub(super) headers: &'request HeaderMap,
     pub(super) body: &'request [u8],
+    /// The published key that the request's JSON Web Token names.
+    pub(super) issuer_key: Option<&'request DecodingKey>,
 }
 
 /// Verifies `request` against any one of `secrets`.
@@ -69,6 +70,7 @@ pub(super) fn verify(
         Verification::QueryToken { parameter, .. } => verify_query_token(request.query, parameter, secrets),
         Verification::Basic { .. } => verify_token(&basic_credentials(request.headers)?, secrets),
         Verification::Signature { scheme, .. } => verify_signature(scheme, request, secrets, now),
+        Verification::Jwt { scheme, .. } => jwt::verify(scheme, request, secrets, now),
     }
 }
 
@@ -114,7 +116,9 @@ pub(super) fn passes_max(verification: &Verification, secrets: &[Secret]) -> usi
 pub(super) fn check_secrets(verification: &Verification, secrets: &[Secret]) -> Result<(), &'static str> {
     match verification {
         Verification::Plain => Ok(()),
-        Verification::SharedToken { .. } | Verification::QueryToken { .. } => ensure(!secrets.is_empty(), "a string"),
+        Verification::SharedToken { .. } | Verification::QueryToken { .. } | Verification::Jwt { .. } => {
+            ensure(!secrets.is_empty(), "a string")
+        }
         Verification::Basic { .. } => {
             let is_pair = |secret: &Secret| secret.expose().contains(&b':');
             ensure(secrets.iter().any(is_pair), "`user:password`")
@@ -150,12 +154,15 @@ fn verify_query_token(query: &str, name: &str, secrets: &[Secret]) -> Result<(),
 
 /// Decodes `user:password` from the `Authorization` header.
 fn basic_credentials(headers: &HeaderMap) -> Result<Vec<u8>, Rejection> {
-    let value = single_ascii_header(headers, &AUTHORIZATION)?;
-    let (scheme, encoded) = value.split_at_checked(BASIC_PREFIX.len()).ok_or(Rejection::SignatureMalformed)?;
-    if !scheme.eq_ignore_ascii_case(BASIC_PREFIX) {
-        return Err(Rejection::SignatureMalformed);
+    BASE64.decode(credentials(headers, "basic ")?.as_bytes()).map_err(|_| Rejection::SignatureMalformed)
+}
+
+/// Returns what follows `prefix`, in any letter case, in the `Authorization` header.
+fn credentials<'request>(headers: &'request HeaderMap, prefix: &str) -> Result<&'request str, Rejection> {
+    match single_ascii_header(headers, &AUTHORIZATION)?.split_at_checked(prefix.len()) {
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case(prefix) => Ok(rest),
+        _ => Err(Rejection::SignatureMalformed),
     }
-    BASE64.decode(encoded.as_bytes()).map_err(|_| Rejection::SignatureMalformed)
 }
 
 fn verify_signature(

@@ -29,7 +29,7 @@ pub struct Route {
     pub pack: PackName,
     /// Generation that admits new events.
     pub generation: GenerationNumber,
-    /// How requests are authenticated: `signature`, `token`, `basic` or `plain` (not at all).
+    /// How requests are authenticated: `signature`, `jwt`, `token`, `basic` or `plain` (not at all).
     pub verification: String,
     /// Name of the verification secret, if the route has one.
     pub secret: Option<SecretName>,

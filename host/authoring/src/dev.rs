@@ -1,5 +1,6 @@
 //! The parts of `forebay dev`: watching files, deciding what to do next, and standing in for senders and destinations.
 
+pub mod issuer;
 mod keypair;
 pub mod server;
 pub mod setup;

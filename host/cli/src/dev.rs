@@ -202,6 +202,7 @@ impl DevSession {
         }
         let mut config = load_config(args, document)?;
         config.stand_in = receiver.as_ref().map(|receiver| destinations.stand_in(receiver.address));
+        config.stand_in_key = Some(forebay_authoring::dev::issuer::public_key());
         let tenant = config.tenants[0].to_string();
         let public_url = config.intake.public_url.clone();
         let launch = LaunchOptions { data: data.clone(), secrets: Some(secrets.clone()), packs: Vec::new() };

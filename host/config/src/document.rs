@@ -135,6 +135,8 @@ pub struct Config {
     pub proxy: Option<Proxy>,
     /// The receiver that takes the place of the `hosts` of packs. It has no key, and only `forebay dev` sets it.
     pub stand_in: Option<StandIn>,
+    /// A public key that takes the place of every issuer of JSON Web Tokens. Only `forebay dev` sets it.
+    pub stand_in_key: Option<Vec<u8>>,
     /// Retention periods.
     pub retention: RetentionConfig,
     /// Memory limits.
@@ -284,6 +286,7 @@ fn check(
         publish: raw.publish,
         proxy,
         stand_in: None,
+        stand_in_key: None,
         retention: raw.retention,
         memory: raw.memory,
         compiler: raw.compiler.limits(),

@@ -249,6 +249,7 @@ pub(super) fn intake(config: &Config, tenants: &TenantDirectory) -> IntakeOption
         tenants: tenants.clone(),
         body_bytes_max: config.intake.body_bytes_max,
         deadline: config.intake.deadline,
+        stand_in_key: config.stand_in_key.clone(),
         public_url: config.intake.public_url.clone(),
     }
 }

@@ -43,6 +43,15 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
     // The route of an app is verified with that app's secrets, so there this is the name of the app.
     let secret = route.verification.secret().map_or("", SecretName::as_str);
     match rejection {
+        Rejection::SignatureMismatch if matches!(route.verification, Verification::Jwt { .. }) => {
+            "The token is not signed with a key at the route's `jwks_url`, or names another issuer.".to_owned()
+        }
+        Rejection::SenderMismatch if route.app.is_some() => {
+            format!("The token's sender, such as a service account, is not in the `webhook_secrets` of app `{secret}`.")
+        }
+        Rejection::SenderMismatch => {
+            format!("The token's sender, such as a service account, is not a value of the secret `{secret}`.")
+        }
         Rejection::SignatureMismatch => {
             let alternative = match &route.verification {
                 signature if signature.signs_uri() => {
@@ -51,10 +60,7 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
                 Verification::Signature { .. } => {
                     " If it is correct, a proxy changes the body, or the route uses another provider's preset."
                 }
-                Verification::Plain
-                | Verification::SharedToken { .. }
-                | Verification::QueryToken { .. }
-                | Verification::Basic { .. } => "",
+                _ => "",
             };
             if route.app.is_some() {
                 return format!(
@@ -119,7 +125,7 @@ fn missing_signature(verification: &Verification, header_names: &[String]) -> St
             return format!("The URL at the provider must end in `?{parameter}=`, followed by the secret.");
         }
         Verification::SharedToken { header, .. } => header.as_str(),
-        Verification::Basic { .. } | Verification::Plain => "authorization",
+        Verification::Basic { .. } | Verification::Jwt { .. } | Verification::Plain => "authorization",
     };
     if header_names.iter().any(|name| name == expected) {
         return format!("`{expected}` is present, but a signed timestamp or id is not. Check the route's `verify`.");
@@ -145,6 +151,10 @@ fn general_advice(rejection: Rejection) -> &'static str {
              replayed."
         }
         Rejection::SignatureReused => "The one-time token has already come with another body. The request is forged.",
+        Rejection::AudienceMismatch => {
+            "The token's audience is not the route's `audience`, or else its URL below `intake.public_url`."
+        }
+        Rejection::KeysUnavailable => "The keys at the route's `jwks_url` cannot be fetched. Check the host's log.",
         Rejection::HandshakeMalformed => "The challenge is malformed. Check that `handshake` matches the provider.",
         Rejection::HandshakeDenied => "The verify token entered at the provider differs from the handshake's secret.",
         Rejection::PublicUrlUnset => "The provider signs the URL. Set `intake.public_url`.",

@@ -105,6 +105,7 @@ pub(crate) fn options() -> IntakeOptions {
         body_bytes_max: 1024 * 1024,
         deadline: Duration::from_secs(60),
         public_url: None,
+        stand_in_key: None,
     }
 }
 
@@ -114,6 +115,8 @@ pub(super) struct Setup {
     pub(super) secret: String,
     pub(super) options: IntakeOptions,
     pub(super) body_grace: Duration,
+    /// The private networks that the host may call.
+    pub(super) networks: &'static [&'static str],
 }
 
 impl Default for Setup {
@@ -123,6 +126,7 @@ impl Default for Setup {
             secret: SECRET.to_owned(),
             options: options(),
             body_grace: crate::SHUTDOWN_BODY_GRACE,
+            networks: &[],
         }
     }
 }
@@ -161,8 +165,13 @@ impl Harness {
         let secrets = Secrets::open(&secrets_dir, env.clone()).unwrap();
 
         let directory = setup.options.tenants.clone();
-        let tenants =
-            Tenants::new(store.clone(), directory, secrets.clone(), Client::allowing(&[]).into(), env.clone());
+        let tenants = Tenants::new(
+            store.clone(),
+            directory,
+            secrets.clone(),
+            Client::allowing(setup.networks).into(),
+            env.clone(),
+        );
         let secrets = tenants.overlay(secrets);
         let apps = Apps::new(store.clone(), routes.clone(), tenants, env.clone());
 

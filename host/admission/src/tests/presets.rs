@@ -18,8 +18,9 @@ use serde_json::value::RawValue;
 
 use super::client::request;
 use super::fixture::{Harness, NOW, Setup, preset_route};
+use super::jwt::{Key, claims};
 use crate::verify::tests::Signer;
-use crate::{IntakeOptions, signed_form};
+use crate::{IntakeOptions, STAND_IN_KEY_ID, signed_form};
 
 const PUBLIC_URL: &str = "https://hooks.example";
 
@@ -37,7 +38,7 @@ struct Sender {
     /// Template of the signed bytes, with `{body}` or `{form}`, `{url}`, `{id}`, and `{seconds}` or, in RFC
     /// 3339, `{time}`.
     signs: String,
-    /// Templates of the authentication headers, which can also use `{hex}`, `{base64}` and `{secret}`.
+    /// Templates of the authentication headers, which can also use `{hex}`, `{base64}`, `{jwt}` and `{secret}`.
     auth: BTreeMap<String, String>,
     /// Template of the query, with its `?`.
     #[serde(default)]
@@ -75,6 +76,7 @@ struct Provider {
     batches: bool,
     algorithm: Algorithm,
     signer: Signer,
+    issuer: Key,
     secret: String,
     harness: Harness,
 }
@@ -89,7 +91,12 @@ impl Provider {
             Algorithm::HMAC_SHA256
         };
         let (signer, secret) = Signer::new(algorithm);
-        let options = IntakeOptions { public_url: Some(PUBLIC_URL.to_owned()), ..Setup::default().options };
+        let issuer = Key::new(STAND_IN_KEY_ID);
+        let options = IntakeOptions {
+            stand_in_key: Some(issuer.point()),
+            public_url: Some(PUBLIC_URL.to_owned()),
+            ..Setup::default().options
+        };
         let harness =
             Harness::start(Setup { routes: vec![route], secret: secret.clone(), options, ..Setup::default() }).await;
         Self {
@@ -98,6 +105,7 @@ impl Provider {
             batches,
             algorithm,
             signer,
+            issuer,
             secret,
             harness,
         }
@@ -123,7 +131,13 @@ impl Provider {
         let (hex, base64) = (HEXLOWER.encode(&signature), BASE64.encode(&signature));
         let mut headers = case.headers.clone();
         for (name, value) in case.auth.as_ref().unwrap_or(&self.file.sender.auth) {
-            headers.insert(name.clone(), self.render(value, case).replace("{hex}", &hex).replace("{base64}", &base64));
+            let mut value = self.render(value, case).replace("{hex}", &hex).replace("{base64}", &base64);
+            if value.contains("{jwt}") {
+                let claims =
+                    claims(&self.render("{url}", case), &self.secret, NOW.as_millis() / 1_000 - case.age_seconds);
+                value = value.replace("{jwt}", &self.issuer.sign(&claims));
+            }
+            headers.insert(name.clone(), value);
         }
         let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let query = self.render(case.query.as_ref().unwrap_or(&self.file.sender.query), case).replace(' ', "%20");

@@ -193,7 +193,14 @@ impl Case {
     }
 
     fn request(&self) -> SignedRequest<'_> {
-        SignedRequest { method: "POST", uri: URI, query: "", headers: &self.headers, body: &self.body }
+        SignedRequest {
+            method: "POST",
+            uri: URI,
+            query: "",
+            headers: &self.headers,
+            body: &self.body,
+            issuer_key: None,
+        }
     }
 }
 

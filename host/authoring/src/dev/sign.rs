@@ -18,10 +18,10 @@ use forebay_core::model::verification::{
 use forebay_core::{encoding, pointer};
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
-use ring::digest::{SHA256, digest};
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
-use super::keypair;
+use super::{issuer, keypair};
 use crate::fixture::Fixture;
 
 /// Prefix of Standard Webhooks secrets, not part of the key.
@@ -125,6 +125,11 @@ pub fn sign(fixture: &mut Fixture<'_>, uri: &str, secrets: &Path, secret: &str, 
             fixture.headers.insert(AUTHORIZATION, HeaderValue::try_from(credentials)?);
             Ok(())
         }
+        Verification::Jwt { scheme, .. } => {
+            let credentials = format!("Bearer {}", issuer::token(scheme, uri, secret, now)?);
+            fixture.headers.insert(AUTHORIZATION, HeaderValue::try_from(credentials)?);
+            Ok(())
+        }
         Verification::Signature { scheme, secret: name } => {
             let time = set_timestamp(scheme, fixture, now)?;
             if fixture.route.verification.is_single_use() {
@@ -161,7 +166,7 @@ fn set_timestamp(scheme: &SignatureScheme, fixture: &mut Fixture<'_>, now: Times
 
 /// Writes a one-time token that no other body has.
 fn set_token(scheme: &SignatureScheme, fixture: &mut Fixture<'_>) -> anyhow::Result<()> {
-    let token = HEXLOWER.encode(digest(&SHA256, &fixture.body).as_ref());
+    let token = HEXLOWER.encode(&Sha256::digest(&fixture.body));
     let pointer =
         scheme.signed.iter().find_map(|part| if let SignedPart::Pointer(at) = part { Some(at) } else { None });
     set_member(fixture, pointer.context("the scheme signs no token")?, token.into())

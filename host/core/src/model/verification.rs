@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::HeaderName;
+use http::{HeaderName, Uri};
 
 use super::names::SecretName;
 
@@ -37,6 +37,13 @@ pub enum Verification {
         /// Secret that holds the accepted keys.
         secret: SecretName,
     },
+    /// `Authorization` carries a JSON Web Token (RFC 7519), in which an issuer names the sender (ADM-11).
+    Jwt {
+        /// What the token must say, and who must have signed it.
+        scheme: JwtScheme,
+        /// Secret that holds the accepted senders.
+        secret: SecretName,
+    },
 }
 
 impl Verification {
@@ -47,6 +54,7 @@ impl Verification {
             Verification::SharedToken { secret, .. }
             | Verification::QueryToken { secret, .. }
             | Verification::Basic { secret }
+            | Verification::Jwt { secret, .. }
             | Verification::Signature { secret, .. } => Some(secret),
         }
     }
@@ -64,9 +72,27 @@ impl Verification {
 
     /// Returns `true` if the signature covers the request URL.
     pub fn signs_uri(&self) -> bool {
-        let Verification::Signature { scheme, .. } = self else { return false };
-        scheme.signed.iter().any(|part| matches!(part, SignedPart::Uri(_)))
+        match self {
+            Verification::Signature { scheme, .. } => {
+                scheme.signed.iter().any(|part| matches!(part, SignedPart::Uri(_)))
+            }
+            Verification::Jwt { scheme, .. } => scheme.audience.is_none(),
+            _ => false,
+        }
     }
+}
+
+/// The requirements on a JSON Web Token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JwtScheme {
+    /// URL of the issuer's public keys, as a JWK Set (RFC 7517).
+    pub jwks_url: Uri,
+    /// Accepted values of `iss`. There is at least one.
+    pub issuers: Vec<String>,
+    /// Required value of `aud`. Without one, that is the URL of the request.
+    pub audience: Option<String>,
+    /// The claim that names the sender.
+    pub sender_claim: String,
 }
 
 /// Declarative description of a signature scheme.

@@ -77,6 +77,11 @@ impl PreviousSecret {
 }
 
 impl Credentials {
+    /// Returns the client for URLs that an operator has chosen.
+    pub fn operator_client(&self) -> &forebay_platform::outbound::Client {
+        &self.clients.operator
+    }
+
     /// Checks that the webhooks of `app` are not verified with its client secret, which also signs tokens and proofs.
     ///
     /// # Errors

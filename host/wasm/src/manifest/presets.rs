@@ -18,9 +18,9 @@ macro_rules! presets {
 
 /// The name and TOML text of each preset.
 pub const PRESETS: &[(&str, &str)] = presets! {
-    "discord" "dropbox" "gitea" "github" "gitlab" "hubspot" "intercom" "jira" "linear" "mailchimp" "mailgun"
-    "meta" "paddle" "pagerduty" "sendgrid" "shopify" "slack" "square" "standard-webhooks" "stripe" "twilio"
-    "woocommerce" "x" "zendesk" "zoom"
+    "discord" "dropbox" "gitea" "github" "gitlab" "gmail" "google-pubsub" "hubspot" "intercom" "jira"
+    "linear" "mailchimp" "mailgun" "meta" "paddle" "pagerduty" "sendgrid" "shopify" "slack" "square"
+    "standard-webhooks" "stripe" "twilio" "woocommerce" "x" "zendesk" "zoom"
 };
 
 /// Expands the preset of each route that names one. Keys that the route sets take precedence.

@@ -22,7 +22,7 @@ use serde::Deserialize;
 
 use super::response::RawResponse;
 use super::values::{Invalid, NameOr, Parsed, Pointer, default, forbid, invalid, unique};
-use super::verification::{RawHandshake, RawVerify, check_handshake, check_verify, is_plain};
+use super::verification::{JwtKeys, RawHandshake, RawVerify, check_handshake, check_verify, is_plain};
 
 /// Headers that carry credentials, whatever a route declares. Checking only the header that `verify` names would not
 /// do, because a later version of the pack could drop that `verify` while the provider still sends the secret.
@@ -39,6 +39,11 @@ pub(super) struct RawRoute {
     verify: RawVerify,
     /// Name of the secret that verifies requests.
     secret: Option<Parsed<SecretName>>,
+    /// With a JWT: the HTTPS URL of the issuer's public keys. Required unless the preset has one.
+    jwks_url: Option<String>,
+    /// With a JWT: the audience that it must name. Defaults to the URL of the request.
+    #[schemars(length(min = 1, max = 1_024))]
+    audience: Option<String>,
     /// Gives each connection its own secret, in place of `secret`, when a request with `registers` subscribes the route.
     #[serde(default)]
     registered: bool,
@@ -197,7 +202,8 @@ impl RawRoute {
         let QueueRules { ordering, coalescing, failed_head } = self.check_ordering()?;
         self.check_registered()?;
         let app = self.check_app()?;
-        let verification = check_verify(self.verify, self.secret.map(|secret| secret.0))?;
+        let jwt = JwtKeys { jwks_url: self.jwks_url, audience: self.audience };
+        let verification = check_verify(self.verify, self.secret.map(|secret| secret.0), jwt)?;
         let dedup_key = match self.dedup_key {
             Some(NameOr::Name(KeyName::Body)) => Some(KeyRule::Body),
             Some(NameOr::Table(key)) => Some(key.check("dedup_key")?),
@@ -467,6 +473,9 @@ fn check_secrets(route: &Route) -> Result<(), Invalid> {
     }
     if route.registered_secret().is_some() && matches!(route.verification, Verification::Basic { .. }) {
         return invalid("verify", "cannot be `basic` with `registered`: use a signature or a shared token");
+    }
+    if route.registered_secret().is_some() && matches!(route.verification, Verification::Jwt { .. }) {
+        return invalid("verify", "cannot be a JWT with `registered`: put the accepted senders in a `secret`");
     }
     if route.app.is_some() && route.verification.is_single_use() {
         return invalid("verify", "must sign the body with `app`: a request could otherwise name any account");

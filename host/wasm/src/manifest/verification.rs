@@ -8,16 +8,19 @@ use std::time::Duration;
 
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{RouteName, SecretName};
+use forebay_core::model::url::{self, Host};
 use forebay_core::model::verification::{
-    Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureLocation, SignatureScheme,
-    SignedPart, TimestampLocation, TimestampRule, TimestampUnit, UriForm, Verification,
+    Algorithm, JwtScheme, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureLocation,
+    SignatureScheme, SignedPart, TimestampLocation, TimestampRule, TimestampUnit, UriForm, Verification,
 };
 use http::HeaderName;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::presets::PRESETS;
-use super::values::{Invalid, NameOr, Parsed, Pointer, default, invalid};
+use super::values::{Invalid, NameOr, Parsed, Pointer, default, forbid, invalid};
+
+const ONLY_FOR_JWT: &str = "has no effect unless `verify` is a JWT: remove it";
 
 pub(super) type RawVerify = NameOr<VerifyName, RawScheme>;
 pub(super) type RawHandshake = NameOr<HandshakeName, RawHandshakeTable>;
@@ -34,7 +37,7 @@ pub fn verify_names() -> Vec<&'static str> {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawScheme {
-    /// A shared token or a signature algorithm.
+    /// A shared token, a signature algorithm, or a JSON Web Token in `Authorization`.
     #[schemars(example = &"hmac")]
     scheme: SchemeName,
     /// Header that holds the signature or token.
@@ -57,6 +60,17 @@ pub(super) struct RawScheme {
     signed: Option<Vec<RawSignedPart>>,
     /// Location and tolerance of the request's timestamp.
     timestamp: Option<RawTimestamp>,
+    /// The issuers that a JWT may name. Required for a JWT.
+    #[schemars(length(min = 1, max = 8))]
+    issuers: Option<Vec<String>>,
+    /// The claim of a JWT that must equal a value of the route's secret, such as `sub`. Required for a JWT.
+    sender_claim: Option<String>,
+}
+
+/// The settings of a JWT that are keys of the route, so that it can override those of its preset.
+pub(super) struct JwtKeys {
+    pub(super) jwks_url: Option<String>,
+    pub(super) audience: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -66,6 +80,7 @@ enum SchemeName {
     Hmac,
     EcdsaP256,
     Ed25519,
+    Jwt,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -134,7 +149,14 @@ pub(super) fn is_plain(verify: &RawVerify) -> bool {
 ///
 /// A *preset* is the built-in definition of a provider's webhooks. Expanding it replaces its name in `verify` with its
 /// scheme, so only `plain` and `basic` remain as names.
-pub(super) fn check_verify(verify: RawVerify, secret: Option<SecretName>) -> Result<Verification, Invalid> {
+pub(super) fn check_verify(
+    verify: RawVerify,
+    secret: Option<SecretName>,
+    jwt: JwtKeys,
+) -> Result<Verification, Invalid> {
+    if !matches!(verify, NameOr::Table(RawScheme { scheme: SchemeName::Jwt, .. })) {
+        forbid(&[("jwks_url", jwt.jwks_url.is_some()), ("audience", jwt.audience.is_some())], ONLY_FOR_JWT)?;
+    }
     let is_plain = is_plain(&verify);
     match (verify, secret) {
         (_, None) if is_plain => Ok(Verification::Plain),
@@ -147,16 +169,36 @@ pub(super) fn check_verify(verify: RawVerify, secret: Option<SecretName>) -> Res
         ),
         (NameOr::Name(name), Some(secret)) if name.0 == "basic" => Ok(Verification::Basic { secret }),
         (NameOr::Name(_), Some(_)) => invalid("verify", "is not a known preset"),
-        (NameOr::Table(scheme), Some(secret)) => scheme.check(secret),
+        (NameOr::Table(scheme), Some(secret)) => scheme.check(secret, jwt),
     }
 }
 
 impl RawScheme {
-    fn check(self, secret: SecretName) -> Result<Verification, Invalid> {
-        let Self { scheme, header, query, pointer, hash, key, form, encoding, signed, timestamp } = self;
+    fn check(self, secret: SecretName, jwt: JwtKeys) -> Result<Verification, Invalid> {
+        let Self {
+            scheme,
+            header,
+            query,
+            pointer,
+            hash,
+            key,
+            form,
+            encoding,
+            signed,
+            timestamp,
+            issuers,
+            sender_claim,
+        } = self;
         let has_hmac_keys = hash.is_some() || key.is_some();
         let has_signature_keys = form.is_some() || encoding.is_some() || signed.is_some() || timestamp.is_some();
+        let has_location = header.is_some() || query.is_some() || pointer.is_some();
         let algorithm = match scheme {
+            SchemeName::Jwt if has_hmac_keys || has_signature_keys || has_location => {
+                return invalid("verify", "accepts only `scheme`, `issuers` and `sender_claim` for a JWT");
+            }
+            SchemeName::Jwt => return Ok(Verification::Jwt { scheme: jwt.check(issuers, sender_claim)?, secret }),
+            _ if issuers.is_some() => return invalid("verify.issuers", ONLY_FOR_JWT),
+            _ if sender_claim.is_some() => return invalid("verify.sender_claim", ONLY_FOR_JWT),
             SchemeName::SharedToken if has_hmac_keys || has_signature_keys || pointer.is_some() => {
                 return invalid("verify", "accepts only `scheme` and `header` or `query` for a shared token");
             }
@@ -192,6 +234,27 @@ impl RawScheme {
         }
         let scheme = SignatureScheme { algorithm, location, form, encoding, signed, timestamp };
         Ok(Verification::Signature { scheme, secret })
+    }
+}
+
+impl JwtKeys {
+    fn check(self, issuers: Option<Vec<String>>, sender_claim: Option<String>) -> Result<JwtScheme, Invalid> {
+        let Some(issuers) = issuers else {
+            return invalid("verify.issuers", "is missing: add e.g. `issuers = [\"https://id.example\"]`");
+        };
+        // An issuer signs tokens for all of its users, and each of them chooses the audience.
+        let Some(sender_claim) = sender_claim.filter(|claim| !["", "iss", "aud"].contains(&claim.as_str())) else {
+            return invalid("verify.sender_claim", "must be the claim that names the sender, such as `sub` or `email`");
+        };
+        let Some(text) = self.jwks_url else {
+            return invalid("jwks_url", "is missing: add the URL of the issuer's keys");
+        };
+        let jwks_url = url::parse(&text).or_else(|error| invalid("jwks_url", error.to_string()))?;
+        let is_loopback = matches!(Host::from_url(&jwks_url), Ok(Host::Address(address)) if address.is_loopback());
+        if jwks_url.scheme_str() != Some("https") && !is_loopback {
+            return invalid("jwks_url", "must begin with https://: whoever changes the keys can forge webhooks");
+        }
+        Ok(JwtScheme { jwks_url, issuers, audience: self.audience, sender_claim })
     }
 }
 

@@ -1,0 +1,101 @@
+//! Providers whose webhooks need more than a shared secret, against stand-ins that follow their documentation.
+
+use data_encoding::{BASE64URL, BASE64URL_NOPAD};
+use forebay_platform::env::Env;
+use http::Request;
+use ring::rand::SystemRandom;
+use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair, RsaPublicKeyComponents};
+
+use super::*;
+
+const PUSH_URL: &str = "https://hooks.example/in/mail";
+const PUSH_ACCOUNT: &str = "push@acme.iam.gserviceaccount.com";
+
+fn json_reply(status: StatusCode, body: &Value) -> Reply {
+    Reply::Custom { status, headers: HeaderMap::new(), body: body.to_string().into() }
+}
+
+async fn post(host: &Harness, path: &str, header: (&str, &str), body: &str) -> anyhow::Result<HttpResponse> {
+    let request = Request::post(path).header("host", "forebay").header(header.0, header.1);
+    Connection::open(host.deployment.host.intake).await?.send(request.body(body.to_owned().into())?).await
+}
+
+/// Pub/Sub, and the server at which Google publishes its keys.
+struct Google {
+    key: RsaKeyPair,
+    certs: Receiver,
+    fetches: Arc<Mutex<usize>>,
+}
+
+impl Google {
+    async fn start() -> anyhow::Result<Self> {
+        let key = RsaKeyPair::from_der(include_bytes!("../../data/certificates/issuer.der")).unwrap();
+        let RsaPublicKeyComponents { n, e } = RsaPublicKeyComponents::<Vec<u8>>::from(key.public());
+        let [n, e] = [n, e].map(|number| BASE64URL_NOPAD.encode(&number));
+        let set = json!({"keys": [{"kty": "RSA", "alg": "RS256", "use": "sig", "kid": "7d68", "n": n, "e": e}]});
+        let fetches = Arc::<Mutex<usize>>::default();
+        let count = Arc::clone(&fetches);
+        let certs = Receiver::start(move |_| {
+            *count.lock() += 1;
+            json_reply(StatusCode::OK, &set)
+        })
+        .await?;
+        Ok(Self { key, certs, fetches })
+    }
+
+    /// Pushes a change of `mailbox` as the service account `sender`.
+    async fn push(&self, host: &Harness, sender: &str, mailbox: &str, id: &str) -> anyhow::Result<StatusCode> {
+        let now = Env::system().now().as_millis() / 1_000;
+        let claims = json!({
+            "aud": PUSH_URL, "azp": "1137", "email": sender, "sub": "1137", "email_verified": true,
+            "exp": now + 3_600, "iat": now, "iss": "https://accounts.google.com",
+        });
+        let header = json!({"alg": "RS256", "kid": "7d68", "typ": "JWT"});
+        let message = [header, claims].map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");
+        let mut signature = vec![0; self.key.public().modulus_len()];
+        self.key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message.as_bytes(), &mut signature).unwrap();
+        let authorization = format!("Bearer {message}.{}", BASE64URL_NOPAD.encode(&signature));
+        let data = BASE64URL.encode(json!({"emailAddress": mailbox, "historyId": 9_876}).to_string().as_bytes());
+        let body = json!({"message": {"data": data, "messageId": id}, "subscription": "projects/acme/subscriptions/s"});
+        Ok(post(host, "/in/mail", ("authorization", &authorization), &body.to_string()).await?.status)
+    }
+}
+
+// ADM-11, APP-15
+#[tokio::test(flavor = "multi_thread")]
+async fn gmail_push_reaches_the_tenant_of_each_mailbox() -> anyhow::Result<()> {
+    let google = Google::start().await?;
+    let route = format!(
+        "[[routes]]\npath = 'mail'\nverify = 'gmail'\napp = 'gmail'\njwks_url = 'http://{}/certs'\n\
+         ordering = 'source'\nsource_key = {{ base64 = {{ at = '/message/data', pointer = '/emailAddress' }} }}",
+        google.certs.address
+    );
+    let mut env = TestEnv::prepare(&route, "").await?;
+    env.set_env(&[("FOREBAY_INTAKE_PUBLIC_URL", "https://hooks.example")]);
+    env.harness.restart().await?;
+    let oauth = format!("http://{}/oauth", env.api.address);
+    let app = json!({
+        "type": "oauth2", "client_id": "c", "client_secret": "s", "authorize_url": oauth, "token_url": oauth,
+        "account": "{/id_token/email}", "webhook_secrets": [PUSH_ACCOUNT],
+    });
+    env.api("PUT", "credentials/gmail?shared=true", app).await?;
+    for (tenant, mailbox) in [(TENANT, "ada@example.com"), ("other", "bob@example.com")] {
+        let grant = json!({"type": "connection", "access_token": "token", "account": mailbox});
+        env.api("PUT", &format!("credentials/gmail?tenant={tenant}"), grant).await?;
+    }
+
+    for (sender, mailbox, id, status) in [
+        (PUSH_ACCOUNT, "ada@example.com", "1", 204),
+        (PUSH_ACCOUNT, "bob@example.com", "2", 204),
+        (PUSH_ACCOUNT, "bob@example.com", "2", 204),
+        (PUSH_ACCOUNT, "unknown@example.com", "3", 204),
+        ("push@other.iam.gserviceaccount.com", "ada@example.com", "4", 401),
+    ] {
+        assert_eq!(google.push(&env.harness, sender, mailbox, id).await?, status, "{id}");
+    }
+    let events = env.harness.admin().events().await?;
+    let stored = events.iter().map(|event| json!([event["tenant"], event["dedup_key"], event["source_key"]]));
+    assert_eq!(Value::from_iter(stored), json!([["other", "2", "bob@example.com"], [TENANT, "1", "ada@example.com"]]));
+    assert_eq!(*google.fetches.lock(), 1);
+    Ok(())
+}
