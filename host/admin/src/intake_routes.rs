@@ -12,6 +12,7 @@ use forebay_core::model::verification::Verification;
 use forebay_platform::secrets::Secrets;
 
 use crate::console;
+use crate::scope::{Caller, Role};
 
 /// The intake listener's address and routes.
 pub struct IntakeRoutes {
@@ -48,7 +49,7 @@ impl IntakeRoutes {
         connection_base(self.public_url.as_deref(), self.scheme, self.address)
     }
 
-    pub(crate) fn describe(&self, entry: &RouteEntry) -> api::Route {
+    pub(crate) fn describe(&self, entry: &RouteEntry, caller: &Caller) -> api::Route {
         let base = self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address));
         let verification = match entry.route.verification {
             Verification::Plain => "plain",
@@ -59,7 +60,9 @@ impl IntakeRoutes {
         };
         let app = entry.route.app.as_ref().map(|app| app.name.clone());
         let url = format!("{base}{}", entry.path());
+        let may_confirm = caller.has_role(Role::Admin) && (app.is_none() || caller.is_operator());
         api::Route {
+            offered_secrets: may_confirm.then(|| self.apps.offered_secrets(entry, &self.secrets)),
             name: entry.route.path.clone(),
             connection_url: entry.route.registered_secret().map(|_| format!("{url}/{{connection}}")),
             url,

@@ -58,7 +58,7 @@ use super::answers::{Answers, Fallback};
 use super::apps::Apps;
 use super::body;
 use super::budget::{Budget, RequestPermit};
-use super::handshake;
+use super::handshake::{self, Offer};
 use super::issuer_keys::IssuerKeys;
 use super::metrics::{BYTES_IN_FLIGHT, IN_FLIGHT, IntakeMetrics, UPLOAD_BYTES, WAITING};
 use super::pages;
@@ -289,6 +289,11 @@ impl Intake {
         let body_bytes = bytes.len();
         let received = self.monotonic();
 
+        if let Some(kind) = &entry.route.handshake
+            && let Some(offer) = handshake::parse_offer(kind, &parts.headers, &bytes)?
+        {
+            return Box::pin(self.answer_offer(offer, &entry, deadline)).await;
+        }
         let Verifier { secrets, owner } = self.verifier(&entry)?;
         let submission = Submission {
             secrets,
@@ -316,6 +321,26 @@ impl Intake {
         let span = self.start_span(parts, &webhook, started, received);
         let accepted = self.accept(Webhook { owner, ..webhook }, token, body_bytes, span, deadline).await?;
         Ok(Outcome::Accepted(accepted, entry))
+    }
+
+    /// Answers a handshake that brings a secret, without trusting that (ADM-12).
+    async fn answer_offer(&self, offer: Offer, entry: &RouteEntry, deadline: Instant) -> Result<Outcome, Rejection> {
+        match offer {
+            Offer::ToConfirm(secret) => {
+                self.apps.record_offer(entry, secret);
+                Ok(self.answer_handshake(HandshakeReply::Text(String::new())))
+            }
+            Offer::DuringRegistration(reply) => {
+                let registered = entry.tenant.as_ref().zip(entry.route.registered_secret());
+                let (tenant, name) = registered.ok_or(Rejection::HandshakeUnexpected)?;
+                let lookup = self.apps.tenants.expects_handshake(tenant, name, entry.connection.as_ref());
+                match timeout_at(deadline, lookup).await.map_err(|_| Rejection::StoreBusy)? {
+                    Ok(true) => Ok(self.answer_handshake(reply)),
+                    Ok(false) => Err(Rejection::HandshakeUnexpected),
+                    Err(error) => Err(self.store_rejection(&error)),
+                }
+            }
+        }
     }
 
     fn answer_handshake(&self, reply: HandshakeReply) -> Outcome {

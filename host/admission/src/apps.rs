@@ -42,6 +42,7 @@ use sha2::{Digest, Sha256};
 use super::hand_over::{CHECK, REMEDY};
 use super::keys::{self, Extent};
 use super::metrics::PARKING;
+use super::offers::Offers;
 use super::routes::{RouteEntry, RouteError, RouteTable};
 use super::split::COMPANION_HEADER;
 use super::validate::{IdEntropy, derive_entropy, order_ids};
@@ -69,6 +70,7 @@ pub struct Apps {
     /// The tenants whose accounts had together parked, in that pass, what one account may (APP-18).
     pub(super) full_tenants: Arc<Mutex<BTreeSet<TenantRoute>>>,
     dropped: Arc<Mutex<BTreeMap<CredentialName, Dropped>>>,
+    pub(super) offers: Arc<Mutex<Offers>>,
 }
 
 /// A tenant, on one route of an app.
@@ -118,6 +120,7 @@ impl Apps {
             connected: Arc::default(),
             full_tenants: Arc::default(),
             dropped: Arc::default(),
+            offers: Arc::default(),
         }
     }
 

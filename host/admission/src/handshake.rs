@@ -11,8 +11,9 @@ use data_encoding::{BASE64, HEXLOWER};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::verification::SignatureHash;
 use forebay_platform::secrets::Secret;
-use http::{Method, Uri};
-use serde_json::json;
+use http::{HeaderMap, HeaderName, Method, Uri};
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::form;
 use super::pointer;
@@ -81,12 +82,14 @@ pub(super) fn reply_to_body<'s>(
         // Discord sends both interactions, such as commands, and webhook events, and numbers their types differently.
         // Only interactions have a token.
         Handshake::Discord => ["/type", "/token"],
+        Handshake::Asana => return Ok(is_heartbeat(body).then(|| HandshakeReply::Text(String::new()))),
         Handshake::Dropbox
         | Handshake::Meta { .. }
         | Handshake::MicrosoftGraph
         | Handshake::Head
         | Handshake::Get
         | Handshake::WooCommerce
+        | Handshake::Notion
         | Handshake::X => {
             return Ok(None);
         }
@@ -105,6 +108,45 @@ pub(super) fn reply_to_body<'s>(
         // Type 1 is a ping only for interactions. For webhook events it is a webhook.
         (Handshake::Discord, Some("1"), Some(_)) => Ok(Some(HandshakeReply::Json(json!({ "type": 1 }).to_string()))),
         (_, _, _) => Ok(None),
+    }
+}
+
+/// Returns whether `body` is the empty batch with which Asana checks that a webhook still works.
+fn is_heartbeat(body: &[u8]) -> bool {
+    body.len() <= CHALLENGE_BYTES_MAX
+        && serde_json::from_slice::<Value>(body).is_ok_and(|body| body == json!({"events": []}))
+}
+
+/// An unsigned request that brings what it claims to be the route's secret. Anyone can send one (ADM-12).
+pub(super) enum Offer {
+    /// It gets this reply only while a step is registering the route.
+    DuringRegistration(HandshakeReply),
+    /// An administrator has to confirm this secret.
+    ToConfirm(String),
+}
+
+/// Returns the secret that a `POST` offers, or `None` if the request is not this handshake.
+pub(super) fn parse_offer(handshake: &Handshake, headers: &HeaderMap, body: &[u8]) -> Result<Option<Offer>, Rejection> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Verification {
+        verification_token: String,
+    }
+    match handshake {
+        Handshake::Asana => {
+            let name = HeaderName::from_static("x-hook-secret");
+            match headers.get(&name) {
+                Some(secret) if !is_token(secret.as_bytes()) => Err(Rejection::HandshakeMalformed),
+                secret => {
+                    Ok(secret.map(|secret| Offer::DuringRegistration(HandshakeReply::Header(name, secret.clone()))))
+                }
+            }
+        }
+        Handshake::Notion if body.len() <= CHALLENGE_BYTES_MAX => match serde_json::from_slice::<Verification>(body) {
+            Ok(body) if !is_token(body.verification_token.as_bytes()) => Err(Rejection::HandshakeMalformed),
+            body => Ok(body.ok().map(|body| Offer::ToConfirm(body.verification_token))),
+        },
+        _ => Ok(None),
     }
 }
 

@@ -50,6 +50,7 @@ mod handshake;
 mod issuer_keys;
 mod keys;
 mod metrics;
+mod offers;
 mod pages;
 mod query;
 mod recipient;

@@ -99,6 +99,10 @@ rejections! {
         /// The handshake's verify token is wrong.
         HandshakeDenied "handshake_denied"
     }
+    FORBIDDEN "handshake_denied" "No request of this host is registering this route." {
+        /// The handshake belongs to no registering step.
+        HandshakeUnexpected "handshake_unexpected"
+    }
     NOT_FOUND "no_route" "No route matches this path. Expected /in/{tenant}/{route}, or /in/{route} for an app." {
         /// No route matches the path.
         NoRoute "no_route"
@@ -284,6 +288,8 @@ pub(super) enum HandshakeReply {
     Text(String),
     /// `200` with a JSON body.
     Json(String),
+    /// `200` with this header and no body.
+    Header(HeaderName, HeaderValue),
     /// `204` with no body.
     Empty,
 }
@@ -293,6 +299,11 @@ pub(super) fn handshake(reply: HandshakeReply) -> Response<Full<Bytes>> {
     protect(match reply {
         HandshakeReply::Text(text) => Response::new(Full::new(text.into())),
         HandshakeReply::Json(text) => json(StatusCode::OK, text),
+        HandshakeReply::Header(name, value) => {
+            let mut response = Response::new(Full::default());
+            response.headers_mut().insert(name, value);
+            response
+        }
         HandshakeReply::Empty => {
             let mut response = Response::new(Full::default());
             *response.status_mut() = StatusCode::NO_CONTENT;

@@ -37,4 +37,8 @@ pub struct Route {
     pub app: Option<CredentialName>,
     /// Why this host cannot verify requests, such as a missing secret. Null if it can.
     pub problem: Option<String>,
+    /// Unconfirmed secrets that handshakes have brought to this host in the last hour, newest first. Anyone can send
+    /// one, so store only the one that the provider accepts. Null without the role `admin`, which for the route of an
+    /// app must be for all tenants.
+    pub offered_secrets: Option<Vec<String>>,
 }

@@ -62,6 +62,15 @@ fn format_routes(Routes { items, .. }: Routes) -> String {
             table.row([url, &route.pack, &route.verification, &"one for each connection"]);
         }
         problems.extend(route.problem.iter().map(|problem| format!("\nroute {}: {}\n", route.name, sanitize(problem))));
+        for offered in route.offered_secrets.iter().flatten() {
+            let place =
+                if route.app.is_some() { "in the app's `webhook_secrets`" } else { "with `forebay secret set`" };
+            problems += &format!(
+                "\nroute {}: a handshake has offered the secret {}\nEnter it at the provider. If that accepts it, store it {place}.\n",
+                route.name,
+                sanitize(offered)
+            );
+        }
     }
     table.render() + &problems
 }

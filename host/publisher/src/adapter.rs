@@ -175,11 +175,14 @@ impl Adapter for HttpDestination {
                 let mut access = access.clone();
                 let mut payload = payload;
                 let prepared = async {
-                    let Registration { secret, pointer } = *registration;
+                    let Registration { secret, pointer, expects_handshake } = *registration;
                     let secret =
                         tenants.begin_registration(tenant, access.connection(), &secret, &destination.name).await?;
-                    let registrar = Registrar { tenants, secret, pointer };
+                    let mut registrar = Registrar { tenants, secret, pointer, window: None };
                     registrar.prepare(&mut payload, &mut access).await?;
+                    if expects_handshake {
+                        registrar.window = Some(tenants.open_handshake(&registrar.secret).await?);
+                    }
                     Ok::<_, TenantError>(registrar)
                 };
                 let registrar = match prepared.await {

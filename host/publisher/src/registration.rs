@@ -16,7 +16,7 @@ use bytes::Bytes;
 use forebay_core::model::step::{ROUTE_SECRET_PLACEHOLDER, StepError, StepErrorKind, StepResponse};
 use forebay_core::pointer;
 use forebay_store::Payload;
-use forebay_tenants::{Access, RouteSecret, TenantError, Tenants};
+use forebay_tenants::{Access, HandshakeWindow, RouteSecret, TenantError, Tenants};
 
 use super::attempt_result::AttemptReport;
 use super::store_retry::StoreRetry;
@@ -30,6 +30,8 @@ pub(super) struct Registrar<'a> {
     pub(super) secret: RouteSecret,
     /// Where the response has the secret, if the provider chooses it.
     pub(super) pointer: Option<String>,
+    /// Lets the route answer the provider's handshake during the attempt.
+    pub(super) window: Option<HandshakeWindow>,
 }
 
 impl Registrar<'_> {
@@ -63,6 +65,10 @@ impl Registrar<'_> {
         {
             let message = format!("the provider has accepted the subscription, but {problem}");
             report.step_outcome = Some(Err(StepError { kind: StepErrorKind::Uncertain, message }));
+        }
+        if let Some(window) = self.window {
+            // If this fails, the window expires by itself.
+            let _ = self.tenants.close_handshake(&self.secret, window).await;
         }
         report
     }

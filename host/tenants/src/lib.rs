@@ -69,7 +69,7 @@ use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
 pub use self::resources::{Listing, ResourceCache};
 pub use self::schedules::{ScheduleChange, ScheduleOverride};
-pub use self::secrets::registered::{RouteSecret, Verifier};
+pub use self::secrets::registered::{HandshakeWindow, RouteSecret, Verifier};
 pub use self::settings::Settings;
 pub use self::tokens::PresentedToken;
 

@@ -38,6 +38,9 @@ struct Document {
     /// Whether the tenant has stored it, rather than an operator or the host. Only then may the tenant change it, and
     /// an operator's file of the same name takes precedence over it.
     is_tenant_defined: bool,
+    /// One for each registering step in flight that expects a handshake. There may be no `values` yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    windows: Vec<registered::HandshakeWindow>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -193,8 +196,11 @@ impl Tenants {
         }
         self.resources.generate_key_if_missing();
         let key = key(tenant, name);
-        let document =
-            Document { values: values.iter().map(|text| SecretValue::given(text)).collect(), is_tenant_defined };
+        let document = Document {
+            values: values.iter().map(|text| SecretValue::given(text)).collect(),
+            is_tenant_defined,
+            windows: Vec::new(),
+        };
         self.resources
             .update(&key, |entry| {
                 if let Some(entry) = entry {

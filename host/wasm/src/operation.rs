@@ -248,6 +248,8 @@ fn check_registration(
     if request.options.store || !request.options.attachments.is_empty() {
         return Err("and so cannot send or store a blob");
     }
+    let known_pointer = declared.and_then(|route| route.handshake.as_ref()?.registration_pointer());
+    let pointer = pointer.or(known_pointer.map(str::to_owned));
     let parts = request.headers.iter().map(|header| &header.value[..]).chain([request.path.as_bytes(), &request.body]);
     let copies: usize = parts.map(|part| String::from_utf8_lossy(part).matches(ROUTE_SECRET_PLACEHOLDER).count()).sum();
     match &pointer {
@@ -258,7 +260,7 @@ fn check_registration(
         Some(pointer) if !pointer.starts_with('/') || pointer.len() > KEY_BYTES_MAX => {
             Err("and needs a JSON pointer such as `/secret`")
         }
-        _ => Ok(Registration { secret: secret.clone(), pointer }),
+        _ => Ok(Registration { secret: secret.clone(), pointer, expects_handshake: known_pointer.is_some() }),
     }
 }
 

@@ -1,8 +1,9 @@
 //! Providers whose webhooks need more than a shared secret, against stand-ins that follow their documentation.
 
-use data_encoding::{BASE64URL, BASE64URL_NOPAD};
+use data_encoding::{BASE64URL, BASE64URL_NOPAD, HEXLOWER};
 use forebay_platform::env::Env;
 use http::Request;
+use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair, RsaPublicKeyComponents};
 
@@ -97,5 +98,88 @@ async fn gmail_push_reaches_the_tenant_of_each_mailbox() -> anyhow::Result<()> {
     let stored = events.iter().map(|event| json!([event["tenant"], event["dedup_key"], event["source_key"]]));
     assert_eq!(Value::from_iter(stored), json!([["other", "2", "bob@example.com"], [TENANT, "1", "ada@example.com"]]));
     assert_eq!(*google.fetches.lock(), 1);
+    Ok(())
+}
+
+fn hex_hmac(secret: &str, body: &str) -> String {
+    HEXLOWER.encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), body.as_bytes()).as_ref())
+}
+
+// ADM-12, APP-23
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn asana_handshake_is_answered_only_during_its_step_and_plants_no_secret() -> anyhow::Result<()> {
+    const SECRET: &str = "b537207f20cbfa02357cf448134da559";
+    let route = "[[routes]]\npath = 'asana'\nverify = 'asana'\nregistered = true\nordering = 'source'\n\
+                 source_key = { pointer = '/resource/gid' }";
+    let mut env = TestEnv::prepare(route, "").await?;
+    env.start_hosts().await?;
+    let path = format!("/in/{TENANT}/asana");
+    let handshake = async |tenant: &str, secret: &str, expected: u16| -> anyhow::Result<()> {
+        for host in env.hosts() {
+            let response = post(host, &format!("/in/{tenant}/asana"), ("x-hook-secret", secret), "").await?;
+            assert_eq!(response.status, expected, "{tenant} {secret}");
+            assert_eq!(response.headers.get("x-hook-secret").is_some_and(|echo| echo == secret), expected == 200);
+        }
+        Ok(())
+    };
+    handshake(TENANT, "early", 403).await?;
+
+    // Asana responds only once its handshake has been answered.
+    let latch = Latch::default();
+    let created = json_reply(StatusCode::CREATED, &json!({"data": {"gid": "43214"}, "X-Hook-Secret": SECRET}));
+    env.answer("/api/webhooks", Reply::After(latch.clone(), Box::new(created)));
+    let step = json!({"call": {"method": "POST", "path": "/webhooks", "registers": "asana"}});
+    let event = env.send("k", json!([step])).await?;
+    env.await_requests("/api/webhooks", 1).await?;
+    handshake(TENANT, SECRET, 200).await?;
+    handshake(TENANT, "stranger", 200).await?;
+    handshake("other", SECRET, 403).await?;
+    latch.open();
+    let result = env.results(&event).await?.remove(0);
+    assert!(result.starts_with("201") && result.contains("43214") && !result.contains(SECRET), "{result}");
+    handshake(TENANT, "late", 403).await?;
+
+    let batch = r#"{"events":[{"action":"changed","resource":{"gid":"1"}},{"action":"added","resource":{"gid":"2"}}]}"#;
+    for host in env.hosts() {
+        for (secret, body, status) in
+            [("stranger", batch, 401), (SECRET, r#"{"events":[]}"#, 200), (SECRET, batch, 200)]
+        {
+            assert_eq!(post(host, &path, ("x-hook-signature", &hex_hmac(secret, body)), body).await?.status, status);
+        }
+    }
+    assert_eq!(env.harness.admin().events().await?.iter().filter(|event| event["route"] == "asana").count(), 2);
+    Ok(())
+}
+
+// ADM-12
+#[tokio::test(flavor = "multi_thread")]
+async fn notion_token_verifies_only_once_an_administrator_has_stored_it() -> anyhow::Result<()> {
+    const TOKEN: &str = "secret_tMrlL1qK5vuQ";
+    let route = "[[routes]]\npath = 'notion'\nverify = 'notion'\nsecret = 'notion'\nordering = 'source'\n\
+                 source_key = { pointer = '/entity/id' }";
+    let env = TestEnv::start(route).await?;
+    let path = format!("/in/{TENANT}/notion");
+    for token in ["secret_stranger", TOKEN] {
+        let body = json!({"verification_token": token}).to_string();
+        assert_eq!(post(&env.harness, &path, ("content-type", "application/json"), &body).await?.status, 200);
+    }
+    let body = r#"{"id":"1","type":"page.created","entity":{"id":"p"}}"#;
+    let deliver = async |token: &str| {
+        let signature = format!("sha256={}", hex_hmac(token, body));
+        anyhow::Ok(post(&env.harness, &path, ("x-notion-signature", &signature), body).await?.status)
+    };
+    let offered = async |tenant: &str| {
+        anyhow::Ok(
+            env.api("GET", &format!("routes?tenant={tenant}"), Value::Null).await?["items"][0]["offered_secrets"]
+                .take(),
+        )
+    };
+    assert_eq!(deliver(TOKEN).await?, 503);
+    assert_eq!([offered(TENANT).await?, offered("other").await?], [json!([TOKEN, "secret_stranger"]), json!([])]);
+
+    env.api("PUT", &format!("secrets/notion?tenant={TENANT}"), json!({"values": [TOKEN]})).await?;
+    assert_eq!([deliver("secret_stranger").await?, deliver(TOKEN).await?], [401, 200]);
+    assert_eq!(offered(TENANT).await?, json!(["secret_stranger"]));
     Ok(())
 }

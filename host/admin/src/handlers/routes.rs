@@ -11,7 +11,7 @@ use utoipa::IntoParams;
 use crate::error_codes as codes;
 use crate::extract::{Deps, Limit, Query, Reply};
 use crate::operation::{Operation, get};
-use crate::scope::{Role, Scope};
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -33,12 +33,12 @@ struct Owner {
     tenant: Option<TenantName>,
 }
 
-async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<api::Routes> {
+async fn list(State(deps): Deps, caller: Caller, Query(Owner { tenant }): Query<Owner>) -> Reply<api::Routes> {
     let tenant = tenant.unwrap_or_else(|| "default".parse().expect("the name is valid"));
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
     let intake = &services.intake;
-    let items = intake.table.list(&tenant).iter().map(|entry| intake.describe(entry)).collect();
+    let items = intake.table.list(&tenant).iter().map(|entry| intake.describe(entry, &caller)).collect();
     Ok(Json(api::Routes { items, public_url: intake.public_url.clone() }))
 }
 

@@ -157,6 +157,10 @@ fn general_advice(rejection: Rejection) -> &'static str {
         Rejection::KeysUnavailable => "The keys at the route's `jwks_url` cannot be fetched. Check the host's log.",
         Rejection::HandshakeMalformed => "The challenge is malformed. Check that `handshake` matches the provider.",
         Rejection::HandshakeDenied => "The verify token entered at the provider differs from the handshake's secret.",
+        Rejection::HandshakeUnexpected => {
+            "No step was registering the route at this URL. Set `registered = true`, and subscribe from a flow, in a \
+             request with `registers`."
+        }
         Rejection::PublicUrlUnset => "The provider signs the URL. Set `intake.public_url`.",
         Rejection::Method => {
             "The request was not a POST. A redirect changed the method, or the provider checks the URL and the route \

@@ -33,6 +33,12 @@ pub enum Handshake {
     Get,
     /// Unsigned `webhook_id=…` form; the host returns `200`.
     WooCommerce,
+    /// Unsigned `POST` with `X-Hook-Secret`; the host echoes the header while a step is registering the route. It does
+    /// not keep the value, but takes the secret from the response to that step. A signed heartbeat gets a `200`.
+    Asana,
+    /// Unsigned `{"verification_token":…}`; the host returns `200` and shows the token to administrators. It verifies
+    /// nothing until one of them stores it as the route's secret.
+    Notion,
 }
 
 impl Handshake {
@@ -48,8 +54,15 @@ impl Handshake {
             | Handshake::Discord
             | Handshake::Head
             | Handshake::Get
-            | Handshake::WooCommerce => None,
+            | Handshake::WooCommerce
+            | Handshake::Asana
+            | Handshake::Notion => None,
         }
+    }
+
+    /// For a handshake that happens during a registering step, returns where the step's response has the secret.
+    pub fn registration_pointer(&self) -> Option<&'static str> {
+        (*self == Handshake::Asana).then_some("/X-Hook-Secret")
     }
 
     /// Returns `true` if the response is computed from the route's secret.

@@ -257,7 +257,7 @@ impl Operation {
             // The timeout, the retries and the idempotence are left out, so that a new version of the pack can change
             // them for a stored step.
             add(&[*report_uncertain, options.manual_redirect, options.store].map(u8::from));
-            if let Some(Registration { secret, pointer }) = options.registers.as_deref() {
+            if let Some(Registration { secret, pointer, .. }) = options.registers.as_deref() {
                 add(secret.as_str().as_bytes());
                 add(pointer.as_deref().unwrap_or_default().as_bytes());
             }
@@ -409,6 +409,9 @@ pub struct Registration {
     pub secret: SecretName,
     /// Where the response has the secret that the provider has chosen. Without it, the host chooses one.
     pub pointer: Option<String>,
+    /// Whether the provider sends a handshake to the route before it responds (ADM-12).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expects_handshake: bool,
 }
 
 /// The limits that a pack puts on the retries of a request (STP-5). Those of the destination apply too.
@@ -649,7 +652,11 @@ mod tests {
     }
 
     fn registration(secret: &str, pointer: Option<&str>) -> Box<Registration> {
-        Box::new(Registration { secret: secret.parse().unwrap(), pointer: pointer.map(str::to_owned) })
+        Box::new(Registration {
+            secret: secret.parse().unwrap(),
+            pointer: pointer.map(str::to_owned),
+            expects_handshake: false,
+        })
     }
 
     #[test]

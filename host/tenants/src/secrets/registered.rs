@@ -17,7 +17,8 @@ use forebay_core::model::connection::{ConnectionEntry, ConnectionId, StorageScop
 use forebay_core::model::names::{DestinationName, SecretName, TenantName};
 use forebay_platform::env;
 use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret};
-use forebay_store::{ResourceKey, ResourceOp};
+use forebay_store::{ResourceKey, ResourceOp, StoreError};
+use serde::{Deserialize, Serialize};
 
 use super::{Document, SecretValue, is_line, key};
 use crate::entry::Entry;
@@ -30,6 +31,17 @@ const REGISTERED_MAX: usize = 64;
 const REGISTERED_BYTES_MAX: usize = 1_024;
 /// Time after which every host that shares the database has loaded a new secret.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
+/// Time after which a [`HandshakeWindow`] ends even if its step has not, as when its host has crashed.
+const WINDOW_TIME_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of windows of one secret. The newest ones end last, so dropping the others closes nothing early.
+const WINDOWS_MAX: usize = 64;
+
+/// The time in which a route answers the handshake that a registering step causes (ADM-12).
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandshakeWindow {
+    /// Unix time in milliseconds.
+    ends_at: i64,
+}
 
 /// The connections that have registered each secret. Only `default` connections to different apps can share one.
 #[derive(Default)]
@@ -177,7 +189,72 @@ impl Tenants {
 
     /// Returns `true` if a route's secret has a value.
     pub fn has_secret(&self, secret: &RouteSecret) -> bool {
-        self.resources.get(&secret.key).is_some()
+        let opened = self.resources.get(&secret.key).map(|entry| self.open_secret(&entry));
+        opened.is_some_and(|opened| !opened.is_ok_and(|opened| opened.secrets.is_empty()))
+    }
+
+    /// Makes every host answer handshakes at the route of `secret`, until [`Self::close_handshake`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret cannot be stored or decrypted, or if the connection has given it up.
+    pub async fn open_handshake(&self, secret: &RouteSecret) -> Result<HandshakeWindow, TenantError> {
+        let window = HandshakeWindow { ends_at: (self.resources.env.now() + WINDOW_TIME_MAX).as_millis() };
+        let open = |document: &mut Document| {
+            document.windows.retain(|other| self.is_open(*other));
+            document.windows.insert(0, window);
+            document.windows.truncate(WINDOWS_MAX);
+            true
+        };
+        self.register(secret, open).await.map(|_| window)
+    }
+
+    /// Ends `window`, and removes the secret if nothing is left of it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret cannot be stored or decrypted.
+    pub async fn close_handshake(&self, secret: &RouteSecret, window: HandshakeWindow) -> Result<(), TenantError> {
+        let close = |entry: Option<&Entry>| {
+            let Some(entry) = entry else { return Ok(None) };
+            let mut document = self.keyring.open::<Document>(entry)?;
+            let Some(index) = document.windows.iter().position(|other| *other == window) else { return Ok(None) };
+            document.windows.remove(index);
+            if document.values.is_empty() && document.windows.is_empty() {
+                return Ok(Some(ResourceOp::Purge));
+            }
+            self.keyring.seal(&secret.key, &document).map(Some)
+        };
+        self.resources.update(&secret.key, close).await
+    }
+
+    /// Returns `true` if a step that expects a handshake is registering the route with the secret `name`, at the URL of
+    /// `connection` or else at the tenant's. Only then does this read the store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read.
+    pub async fn expects_handshake(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        connection: Option<&ConnectionId>,
+    ) -> Result<bool, StoreError> {
+        let has_window = || {
+            let entry = self.resources.get(&self.route_secret_key(tenant, name, connection));
+            let opened = entry.and_then(|entry| self.open_secret(&entry).ok());
+            opened.is_some_and(|opened| opened.document.windows.iter().any(|window| self.is_open(*window)))
+        };
+        if !has_window() {
+            return Ok(false);
+        }
+        // Another host may have just closed it.
+        self.resources.sync().await?;
+        Ok(has_window())
+    }
+
+    fn is_open(&self, window: HandshakeWindow) -> bool {
+        self.resources.env.now().as_millis() < window.ends_at
     }
 
     /// Applies `change`, which says whether it has changed anything.
@@ -230,6 +307,23 @@ impl Tenants {
         name: &SecretName,
         connection: Option<&ConnectionId>,
     ) -> Result<Option<Verifier>, TenantError> {
+        let secret = self.route_secret_key(tenant, name, connection);
+        match self.resources.registrant(&secret) {
+            Some((owner, Some(entry))) => {
+                Ok(Some(Verifier { secrets: Arc::clone(&self.open_secret(&entry)?.secrets), owner: Some(owner) }))
+            }
+            None if secret.name == name.as_str() => Ok(None),
+            _ => Err(not_found(&secret)),
+        }
+    }
+
+    /// Returns the key of the secret that applies at the URL of `connection`, or else at the tenant's.
+    fn route_secret_key(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        connection: Option<&ConnectionId>,
+    ) -> ResourceKey {
         let mut secret = key(tenant, name);
         if let Some(id) = connection {
             let own = ResourceKey::route_secret(tenant, name.as_str(), &StorageScope::Connection(id.clone()));
@@ -242,13 +336,7 @@ impl Tenants {
                 secret = own;
             }
         }
-        match self.resources.registrant(&secret) {
-            Some((owner, Some(entry))) => {
-                Ok(Some(Verifier { secrets: Arc::clone(&self.open_secret(&entry)?.secrets), owner: Some(owner) }))
-            }
-            None if secret.name == name.as_str() => Ok(None),
-            _ => Err(not_found(&secret)),
-        }
+        secret
     }
 
     /// Returns the values to mask in the responses of `destination`, to a request with `connection`.

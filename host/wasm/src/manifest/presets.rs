@@ -18,8 +18,8 @@ macro_rules! presets {
 
 /// The name and TOML text of each preset.
 pub const PRESETS: &[(&str, &str)] = presets! {
-    "discord" "dropbox" "gitea" "github" "gitlab" "gmail" "google-pubsub" "hubspot" "intercom" "jira"
-    "linear" "mailchimp" "mailgun" "meta" "paddle" "pagerduty" "sendgrid" "shopify" "slack" "square"
+    "asana" "discord" "dropbox" "gitea" "github" "gitlab" "gmail" "google-pubsub" "hubspot" "intercom" "jira"
+    "linear" "mailchimp" "mailgun" "meta" "notion" "paddle" "pagerduty" "sendgrid" "shopify" "slack" "square"
     "standard-webhooks" "stripe" "twilio" "woocommerce" "x" "zendesk" "zoom"
 };
 

@@ -128,6 +128,8 @@ pub(super) enum HandshakeName {
     Head,
     Get,
     Woocommerce,
+    Asana,
+    Notion,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -349,6 +351,8 @@ pub(super) fn check_handshake(
         NameOr::Name(HandshakeName::Head) => Handshake::Head,
         NameOr::Name(HandshakeName::Get) => Handshake::Get,
         NameOr::Name(HandshakeName::Woocommerce) => Handshake::WooCommerce,
+        NameOr::Name(HandshakeName::Asana) => Handshake::Asana,
+        NameOr::Name(HandshakeName::Notion) => Handshake::Notion,
     };
     // Some providers expect the answer to their challenge to be signed with the route's secret.
     if handshake.uses_route_secret() && verification.secret().is_none() {

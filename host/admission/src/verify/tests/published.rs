@@ -58,7 +58,8 @@ impl TestVector {
 }
 
 /// Presets for which we have no published vector. The cases in their files cover them.
-const UNPUBLISHED: [&str; 8] = ["gitea", "intercom", "paddle", "pagerduty", "linear", "discord", "x", "woocommerce"];
+const UNPUBLISHED: [&str; 9] =
+    ["gitea", "intercom", "paddle", "pagerduty", "linear", "discord", "x", "woocommerce", "asana"];
 
 // ADM-4
 #[test]
