@@ -142,10 +142,12 @@ pub(super) fn parse_offer(handshake: &Handshake, headers: &HeaderMap, body: &[u8
                 }
             }
         }
-        Handshake::Notion if body.len() <= CHALLENGE_BYTES_MAX => match serde_json::from_slice::<Verification>(body) {
-            Ok(body) if !is_token(body.verification_token.as_bytes()) => Err(Rejection::HandshakeMalformed),
-            body => Ok(body.ok().map(|body| Offer::ToConfirm(body.verification_token))),
-        },
+        Handshake::Notion if body.len() <= CHALLENGE_BYTES_MAX && body.trim_ascii_start().starts_with(b"{") => {
+            match serde_json::from_slice::<Verification>(body) {
+                Ok(body) if !is_token(body.verification_token.as_bytes()) => Err(Rejection::HandshakeMalformed),
+                body => Ok(body.ok().map(|body| Offer::ToConfirm(body.verification_token))),
+            }
+        }
         _ => Ok(None),
     }
 }

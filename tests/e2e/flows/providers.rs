@@ -74,15 +74,17 @@ async fn gmail_push_reaches_the_tenant_of_each_mailbox() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare(&route, "").await?;
     env.set_env(&[("FOREBAY_INTAKE_PUBLIC_URL", "https://hooks.example")]);
     env.harness.restart().await?;
-    let oauth = format!("http://{}/oauth", env.api.address);
+    // A form stands in for the consent page. Either way, the account is the mailbox's address.
     let app = json!({
-        "type": "oauth2", "client_id": "c", "client_secret": "s", "authorize_url": oauth, "token_url": oauth,
-        "account": "{/id_token/email}", "webhook_secrets": [PUSH_ACCOUNT],
+        "type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"},
+        "check": format!("http://{}/profile", env.api.address), "account": "{/emailAddress}",
+        "webhook_secrets": [PUSH_ACCOUNT],
     });
     env.api("PUT", "credentials/gmail?shared=true", app).await?;
     for (tenant, mailbox) in [(TENANT, "ada@example.com"), ("other", "bob@example.com")] {
-        let grant = json!({"type": "connection", "access_token": "token", "account": mailbox});
-        env.api("PUT", &format!("credentials/gmail?tenant={tenant}"), grant).await?;
+        env.answer("/profile", json_reply(StatusCode::OK, &json!({"emailAddress": mailbox})));
+        env.api("PUT", &format!("connections/gmail?tenant={tenant}"), json!({"fields": {"key": "the-access-token"}}))
+            .await?;
     }
 
     for (sender, mailbox, id, status) in [
@@ -178,7 +180,7 @@ async fn notion_token_verifies_only_once_an_administrator_has_stored_it() -> any
     assert_eq!(deliver(TOKEN).await?, 503);
     assert_eq!([offered(TENANT).await?, offered("other").await?], [json!([TOKEN, "secret_stranger"]), json!([])]);
 
-    env.api("PUT", &format!("secrets/notion?tenant={TENANT}"), json!({"values": [TOKEN]})).await?;
+    env.api("PUT", &format!("tenants/{TENANT}/secrets/notion"), json!({"values": [TOKEN]})).await?;
     assert_eq!([deliver("secret_stranger").await?, deliver(TOKEN).await?], [401, 200]);
     assert_eq!(offered(TENANT).await?, json!(["secret_stranger"]));
     Ok(())

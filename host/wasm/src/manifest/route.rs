@@ -42,7 +42,7 @@ pub(super) struct RawRoute {
     /// With a JWT: the HTTPS URL of the issuer's public keys. Required unless the preset has one.
     jwks_url: Option<String>,
     /// With a JWT: the audience that it must name. Defaults to the URL of the request.
-    #[schemars(length(min = 1, max = 1_024))]
+    #[schemars(length(min = 1))]
     audience: Option<String>,
     /// Gives each connection its own secret, in place of `secret`, when a request with `registers` subscribes the route.
     #[serde(default)]

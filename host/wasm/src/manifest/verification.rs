@@ -43,7 +43,7 @@ pub(super) struct RawScheme {
     /// Header that holds the signature or token.
     header: Option<Parsed<HeaderName>>,
     /// In place of `header`: the query parameter that holds a shared token.
-    #[schemars(length(min = 1, max = 64))]
+    #[schemars(length(min = 1))]
     query: Option<String>,
     /// In place of `header`: a JSON pointer to a signature in the body.
     pointer: Option<Pointer>,
