@@ -485,6 +485,7 @@ fn accounts_on(route: Route, body: &str) -> Vec<(String, bool)> {
         query: String::new(),
         body: body.to_owned().into(),
         secrets: Arc::new([]),
+        issuer_key: None,
         time: NOW.into(),
         entropy: Default::default(),
     };
