@@ -144,7 +144,8 @@ async fn form_takes_only_a_working_key_from_its_own_browser() -> anyhow::Result<
         );
     }
     assert_eq!(browser.send(Method::POST, &form.url, &good).await?.status, 200);
-    assert_eq!(browser.send(Method::POST, &form.url, &good).await?.headers["forebay-error"], "invalid_state");
+    // The link only repeats its result, and takes no other key.
+    assert_eq!(browser.send(Method::POST, &form.url, &[("key", "good-other")]).await?.status, 200);
     host.await_state("ready").await?;
     assert!(host.requests.lock().iter().any(|request| request.path.ends_with("/subscribe")));
 

@@ -6,7 +6,7 @@
 //! (an operator's OAuth2 client or form), or in an OAuth2 credential that has a consent page of its own.
 //!
 //! ```text
-//! create_link ──► Issued ──open_link──► Opened ──take_link──► removed ──finish_link──► the grant is stored
+//! create_link ──► Issued ──open_link──► Opened ──take_link──► Trying ──settle_link──► Connected, or removed
 //! ```
 //!
 //! The link of a form leads straight to its callback, which shows the form. That stays open for a few attempts.
@@ -28,12 +28,14 @@ pub(super) mod fuzzing;
 mod pages;
 #[cfg(test)]
 mod tests;
+mod visits;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forebay_api::{self as api, CredentialSpec, LinkRequest, OAuth2Spec};
-use forebay_core::model::names::TenantName;
+use forebay_core::model::connection::ConnectionId;
+use forebay_core::model::names::{ConnectionName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::url;
 use forebay_store::{ResourceKey, ResourceOp};
@@ -83,6 +85,8 @@ enum LinkError {
     InvalidState,
     #[error("This attempt to connect began in another browser, or this browser blocks cookies.")]
     WrongBrowser,
+    #[error("An attempt to connect is still in progress.")]
+    InProgress,
     #[error("Access was not granted.")]
     AccessDenied,
     #[error("The provider reported an error.")]
@@ -165,6 +169,10 @@ enum Stage {
     Issued { token: String },
     /// The customer is at the consent page or the form. Only the browser that has `cookie` can finish.
     Opened { pending: PendingAuthorization, cookie: String },
+    /// A request is trying the code or the key. After `until`, in Unix milliseconds, its host is taken to have stopped.
+    Trying { pending: PendingAuthorization, cookie: String, until: i64 },
+    /// The grant is stored in this connection. The browser can ask for that result again.
+    Connected { pending: PendingAuthorization, cookie: String, name: ConnectionName, id: Option<ConnectionId> },
 }
 
 /// Where a link leads. A code must not be sent anywhere else, so a link fails if this changes.
@@ -216,6 +224,11 @@ impl Link {
         self.provider.tenant_id.is_some() && !self.provider.segment.contains('.')
     }
 
+    /// Returns when its stage ends, as Unix time in milliseconds.
+    fn ends_at(&self) -> i64 {
+        if let Stage::Trying { until, .. } = self.stage { until } else { self.expires_at }
+    }
+
     /// Returns `true` if the link has not been opened, and its URL is `/connect/{segment}/{token}`.
     fn is_issued_as(&self, segment: &str, token: &str) -> bool {
         self.provider.segment == segment
@@ -231,38 +244,6 @@ impl Link {
             client.scopes.extend(added);
         }
         variables::with_variables(*client, &self.variables).map_err(|_| LinkError::AppChanged)
-    }
-}
-
-/// What a request for a callback presents.
-struct Visit<'a> {
-    segment: &'a str,
-    state: &'a str,
-    cookies: Vec<&'a str>,
-}
-
-impl Visit<'_> {
-    /// Returns the index of the link that this browser has opened.
-    fn find(&self, links: &[Link]) -> Result<(usize, PendingAuthorization), LinkError> {
-        for (index, link) in links.iter().enumerate() {
-            if let Stage::Opened { pending, cookie } = &link.stage
-                && link.provider.segment == self.segment
-                && is_same_secret(&pending.state, self.state)
-            {
-                let expected = pages::cookie_pair(pending, cookie);
-                let has_cookie = self.cookies.iter().any(|sent| is_same_secret(&expected, sent));
-                return if has_cookie { Ok((index, pending.clone())) } else { Err(LinkError::WrongBrowser) };
-            }
-        }
-        Err(LinkError::InvalidState)
-    }
-
-    /// Counts an attempt of the link that this browser has opened, and removes the link if that was its last.
-    fn take_attempt(&self, links: &mut Vec<Link>) -> Result<(Link, PendingAuthorization), LinkError> {
-        let (index, pending) = self.find(links)?;
-        links[index].attempts_left -= 1;
-        let link = if links[index].attempts_left == 0 { links.remove(index) } else { links[index].clone() };
-        Ok((link, pending))
     }
 }
 
@@ -319,8 +300,8 @@ impl Credentials {
             same_account: request.same_account,
         };
         self.change_links(id, |links| {
-            // Make room by dropping the links that expire first.
-            links.sort_by_key(|link| link.expires_at);
+            // Make room by dropping the links that have ended, and then those that expire first.
+            links.sort_by_key(|link| (!matches!(link.stage, Stage::Connected { .. }), link.expires_at));
             links.drain(..links.len().saturating_sub(LINKS_MAX - 1));
             links.push(link.clone());
             Ok::<_, TenantError>(())
@@ -362,14 +343,6 @@ impl Credentials {
         };
         let is_tenant_defined = target.document.is_tenant_defined;
         Ok(Consent { url, is_tenant_defined, pending, cookie })
-    }
-
-    /// Uses up an attempt of the link that has this `state`, if the browser has its cookie. The last one removes the
-    /// link.
-    ///
-    /// Providers revoke a grant whose code is used twice, so this precedes the exchange.
-    async fn take_link(&self, id: &CredentialId, visit: &Visit<'_>) -> Result<(Link, PendingAuthorization), LinkError> {
-        self.change_links(id, |links| visit.take_attempt(links)).await
     }
 
     /// Exchanges the code in the provider's redirect, stores the grant, and waits briefly for its flows.
@@ -470,7 +443,7 @@ impl Credentials {
         // A link from before a rewind may have been used in the lost commits (REW-9).
         let entry = entry.filter(|entry| !self.resources.ask_rewinds(|record| record.has_restored(&entry.resource)));
         let mut links: Vec<Link> = entry.and_then(|entry| self.keyring.open(entry).ok()).unwrap_or_default();
-        links.retain(|link| self.env.now().as_millis() < link.expires_at);
+        links.retain(|link| self.env.now().as_millis() < link.ends_at());
         links
     }
 

@@ -453,13 +453,11 @@ mod smoke {
         assert_eq!(outcome(&victims.finish(&code).await?), "invalid_state");
         assert_eq!((scene.credentials().await?, scene.token_requests()), (before, 1));
 
-        // The genuine callback still works, but only once.
+        // The genuine callback still works. Its code is exchanged once, and its result is repeated.
         let (first, second) = tokio::try_join!(own.finish(&code), own.finish(&code))?;
-        let mut outcomes = [outcome(&first), outcome(&second)];
-        outcomes.sort();
-        assert_eq!(outcomes, ["connected", "invalid_state"]);
+        assert_eq!([outcome(&first), outcome(&second)], ["connected", "connected"]);
         let connected = scene.credentials().await?;
-        assert_eq!(outcome(&own.finish(&code).await?), "invalid_state");
+        assert_eq!(outcome(&own.finish(&code).await?), "connected");
         assert_eq!((scene.credentials().await?, scene.token_requests()), (connected, 2));
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Receives the fields of a form, with which a customer connects a tenant to a provider by entering a key.
 //!
-//! They arrive in two ways. [`Credentials::serve_form`] shows the host's own page to a browser that has opened a link,
+//! They arrive in two ways. [`Credentials::show_form`] shows the host's own page to a browser that has opened a link,
 //! and accepts what it posts. [`Credentials::connect`] takes fields that the application has collected and sent to the
 //! admin API. Both try the key at the provider, and then store it as the connection's *grant*.
 //!
@@ -12,11 +12,12 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use forebay_api::{ConnectionGrant, FieldKind, FormField, FormSpec};
-use http::{Method, Response, StatusCode};
+use http::{Response, StatusCode};
 
 use super::attempts::{Channel, Verdict};
 use super::pages::{self, escape};
-use super::{Link, LinkError, Linked, Provider, Visit};
+use super::visits::Visit;
+use super::{Link, LinkError, Linked, Provider};
 use crate::TenantError;
 use crate::credentials::app_spec::{AppSpec, proof_url};
 use crate::credentials::forms::FormError;
@@ -110,34 +111,26 @@ impl Credentials {
         }
     }
 
-    /// Shows the form of a link that this browser has opened, or accepts it.
-    pub(super) async fn serve_form(
-        &self,
-        id: &CredentialId,
-        link: &Link,
-        visit: &Visit<'_>,
-        method: &Method,
-        body: &[u8],
-    ) -> Result<Response<Bytes>, LinkError> {
+    /// Shows the form of a link that this browser has opened.
+    pub(super) fn show_form(&self, id: &CredentialId, link: &Link) -> Result<Response<Bytes>, LinkError> {
         let form = self.current_form(id, &link.provider)?;
-        if method != Method::POST {
-            return Ok(page(id, &form, link, &link.variables, None));
-        }
-        let (link, pending) = self.take_link(id, visit).await?;
-        let mut fields: Fields = form_urlencoded::parse(body).into_owned().collect();
+        Ok(page(id, &form, link, &link.variables, None))
+    }
+
+    /// Accepts that form.
+    pub(super) async fn submit_form(&self, link: &Link, visit: &Visit) -> Result<Response<Bytes>, LinkError> {
+        let id = &visit.id;
+        let form = self.current_form(id, &link.provider)?;
+        let (link, pending) = self.take_link(visit).await?;
+        let mut fields: Fields = form_urlencoded::parse(&visit.body).into_owned().collect();
         // The fields that the application has fixed in the link override what the browser has sent.
         fields.extend(link.variables.clone());
         let result = self.submit_fields(id, &link.provider, &fields, link.same_account, Channel::Link).await;
-        pages::report(id, &result);
-        // After an error that another try may solve, the form is shown again while the link has attempts left.
-        if let Err(error @ (LinkError::Form(_) | LinkError::Refused(_) | LinkError::Unavailable(_))) = &result
-            && link.attempts_left > 0
-        {
-            return Ok(page(id, &form, &link, &fields, Some(error)));
-        }
-        // The last attempt, or a concurrent one, has removed the link already. If the store fails, the link expires.
-        _ = self.change_links(id, |links| visit.find(links).map(|(index, _)| drop(links.remove(index)))).await;
-        Ok(pages::conclude(id, &link, &pending, &result))
+        self.settle_link(visit, &result).await;
+        Ok(match &result {
+            Err(error) if link.allows_retry(&result) => page(id, &form, &link, &fields, Some(error)),
+            _ => pages::conclude(id, &link, &pending, &result),
+        })
     }
 }
 

@@ -14,15 +14,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::url;
-use forebay_platform::env;
 use http::header::{self, HeaderMap};
 use http::request::Parts;
 use http::response::Builder;
 use http::{Method, Response, StatusCode};
 use metrics::counter;
 
-use super::{CONSENT_TIMEOUT, Consent, Link, LinkError, Linked, OUTCOMES, Visit, identify, links_key};
-use crate::TenantError;
+use super::visits::Visit;
+use super::{CONSENT_TIMEOUT, Consent, Link, LinkError, Linked, OUTCOMES, identify};
 use crate::credentials::oauth::PendingAuthorization;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};
@@ -77,7 +76,7 @@ impl Credentials {
         } else if !is_navigation(&request.headers) {
             Err(LinkError::NotNavigation)
         } else if last == "callback" {
-            self.serve_callback(segment, request, &body).await
+            self.serve_callback(segment, request, body).await
         } else {
             let referer = request.headers.get(header::REFERER).and_then(|value| value.to_str().ok());
             self.open_link(segment, last, referer).await.map(|consent| send_to_provider(&consent))
@@ -92,51 +91,35 @@ impl Credentials {
         self: &Arc<Self>,
         segment: &str,
         request: &Parts,
-        body: &[u8],
+        body: Bytes,
     ) -> Result<Response<Bytes>, LinkError> {
         let query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
         let query: BTreeMap<String, String> = query.into_owned().collect();
-        let state = query.get("state").ok_or(LinkError::InvalidState)?;
-        let id = identify(segment, state).ok_or(LinkError::InvalidState)?;
-        let visit = Visit { segment, state, cookies: cookies(&request.headers) };
-        // Another host may have opened the link, so this host's cache has to catch up first.
-        self.resources.sync().await.map_err(TenantError::from)?;
-        let links = self.unexpired_links(self.resources.get(&links_key(&id)).as_deref());
-        let (index, _) = visit.find(&links)?;
-        let link = &links[index];
-        // An app without a consent page asks for a key, and the callback is the URL of its form.
-        if link.provider.authorize_url.is_none() {
-            return Box::pin(self.serve_form(&id, link, &visit, &request.method, body)).await;
-        }
-        if request.method == Method::POST {
-            return Err(LinkError::NotNavigation);
-        }
-        let (link, pending) = self.take_link(&id, &visit).await?;
-        let ended_link = link.clone();
-        let ended = pending.clone();
-
-        // The code works only once, so the exchange goes on if the browser disconnects.
-        let this = Arc::clone(self);
-        let own_id = id.clone();
-        let task = self.tasks.track_future(async move {
-            let result = this.finish_link(&own_id, &link, &pending, &query).await;
-            report(&own_id, &result);
-            result
-        });
-        let result = env::spawn("link callback", task).await;
-        let result = result.unwrap_or_else(|error| Err(LinkError::Unavailable(error.to_string())));
-        Ok(conclude(&id, &ended_link, &ended, &result))
+        let state = query.get("state").ok_or(LinkError::InvalidState)?.clone();
+        let visit = Visit {
+            id: identify(segment, &state).ok_or(LinkError::InvalidState)?,
+            segment: segment.to_owned(),
+            state,
+            cookies: cookies(&request.headers).into_iter().map(str::to_owned).collect(),
+            method: request.method.clone(),
+            query,
+            body,
+        };
+        self.serve_visit(&visit).await
     }
 }
 
-/// Returns the last response of a link, which also deletes its cookie.
+/// Returns the last response of a link. After a failure, it also deletes the link's cookie.
 pub(super) fn conclude(
     id: &CredentialId,
     link: &Link,
     pending: &PendingAuthorization,
     result: &Result<Linked, LinkError>,
 ) -> Response<Bytes> {
-    let response = start().header(header::SET_COOKIE, cookie(pending, "", Duration::ZERO));
+    let mut response = start();
+    if result.is_err() {
+        response = response.header(header::SET_COOKIE, cookie(pending, "", Duration::ZERO));
+    }
     match (&link.return_url, result.as_ref().map(|linked| linked.progress)) {
         (Some(url), _) if link.is_for_connection() => {
             redirect(response, &with_connection(with_result(url, id, result), id, result))
@@ -243,15 +226,16 @@ fn error_page(response: Builder, error: &LinkError) -> Response<Bytes> {
     let status = match error {
         LinkError::InvalidLink => StatusCode::NOT_FOUND,
         LinkError::WrongOrigin | LinkError::WrongBrowser | LinkError::NotNavigation => StatusCode::FORBIDDEN,
-        LinkError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        LinkError::Unavailable(_) | LinkError::InProgress => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::BAD_REQUEST,
     };
-    let body = format!(
-        "<p>{}</p><p>Go back to the application and start again.</p><p>Error code: <code>{}</code></p>",
-        escape(&error.to_string()),
-        error.code()
-    );
-    html(response.status(status).header("forebay-error", error.code()), "Not connected", &body)
+    let (title, advice) = match error {
+        LinkError::InProgress => ("Still connecting", "Reload this page in a moment."),
+        _ => ("Not connected", "Go back to the application and start again."),
+    };
+    let body =
+        format!("<p>{}</p><p>{advice}</p><p>Error code: <code>{}</code></p>", escape(&error.to_string()), error.code());
+    html(response.status(status).header("forebay-error", error.code()), title, &body)
 }
 
 /// Starts a response with the protective headers that all pages have.

@@ -388,10 +388,12 @@ async fn callback_needs_its_state_and_browser_and_exchanges_a_code_once() {
     let code = tokens.to_string();
     let parameters = [("code", code.as_str())];
     let (first, second) = tokio::join!(world.callback(0, &tab, &parameters), world.callback(1, &tab, &parameters));
-    let mut outcomes = [outcome(&first), outcome(&second)];
-    outcomes.sort();
-    assert_eq!(outcomes, ["connected", "invalid_state"]);
+    assert_eq!(outcome(&first), "connected");
+    assert_eq!(header(&first, "location"), header(&second, "location"));
+    assert_eq!(world.consent(&tab, &tokens).await, "connected", "a reload");
+    assert_eq!(world.consent(&Tab { cookie: String::new(), ..tab.clone() }, &tokens).await, "wrong_browser");
     world.fixture.clock.advance(CONSENT_TIMEOUT);
+    assert_eq!(world.consent(&tab, &tokens).await, "invalid_state");
     assert_eq!(world.consent(&other, &tokens).await, "invalid_state");
     assert_eq!(world.provider.received.len(), 1);
 }
@@ -507,8 +509,16 @@ async fn link_does_not_outlive_its_tenant() {
     // This link has passed its callback's first step when the tenant is replaced.
     let tab = world.open(&world.link("ada").await).await;
     let id = super::identify("crm", &tab.state).unwrap();
-    let visit = super::Visit { segment: "crm", state: &tab.state, cookies: vec![&tab.cookie] };
-    let (link, pending) = world.hosts[0].credentials.take_link(&id, &visit).await.unwrap();
+    let visit = super::visits::Visit {
+        id: id.clone(),
+        segment: "crm".to_owned(),
+        state: tab.state.clone(),
+        cookies: vec![tab.cookie.clone()],
+        method: http::Method::GET,
+        query: BTreeMap::new(),
+        body: Bytes::new(),
+    };
+    let (link, pending) = world.hosts[0].credentials.take_link(&visit).await.unwrap();
     resources.delete_tenant(&ada, crate::Author::Tenant).await.unwrap();
     assert_eq!(outcome(&world.send(0, Request::get(&unopened)).await), "tenant_unavailable");
     while world
