@@ -125,16 +125,18 @@ pub(crate) async fn search<L: Listing>(
     }
     let mut items = Vec::new();
     let mut budget = SCAN_ROWS_MAX as usize;
-    let mut count = limit;
+    // One more candidate shows whether a full page is the last.
+    let mut count = limit + 1;
     while !bounds.is_empty() {
         let candidates = next_candidates::<L>(connection, &sources, &bounds, count).await?;
         // `None` if the source has ended, in which case these are the last candidates.
         let last = candidates.get(count - 1).copied();
         let mut matches = listing.load(connection, candidates).await?;
         matches.sort_by_key(|(position, _)| std::cmp::Reverse(*position));
+        let is_last_page = last.is_none() && items.len() + matches.len() <= limit;
         for (position, item) in matches {
             items.push(item);
-            if items.len() == limit {
+            if items.len() == limit && !is_last_page {
                 return Ok(Page { items, next: Some(position) });
             }
         }
