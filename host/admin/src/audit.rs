@@ -9,8 +9,9 @@
 //! - An entry is durable before the handler runs, so there is no change without one. Its status is added afterwards,
 //!   and stays unknown after a crash, a timeout or a disconnect.
 //! - The entry of a read is durable before its response is sent. Clients poll, so a repeated read shares that entry.
-//! - Values are recorded only if the operation lists them in [`Operation::audit_values`]. Until the handler has
-//!   accepted them, whatever resembles a misplaced secret is redacted too.
+//! - Text is recorded only if the operation lists it in [`Operation::audit_values`]. Until the handler has accepted
+//!   it, whatever resembles a misplaced secret is redacted too. The body's other numbers and booleans are recorded once
+//!   the handler has accepted them, since a secret is never of those types.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,6 +65,8 @@ pub(crate) struct Audit<'a> {
     entry: AuditEntry,
     /// The tenant whose token made the request.
     caller: Option<TenantName>,
+    /// The numbers and booleans among the body's fields.
+    scalars: Map<String, Value>,
 }
 
 impl<'a> Audit<'a> {
@@ -88,7 +91,8 @@ impl<'a> Audit<'a> {
             details: Map::new(),
             status: None,
         };
-        let mut audit = Self { store: &deps.store, operation, entry, caller: caller.tenant.clone() };
+        let mut audit =
+            Self { store: &deps.store, operation, entry, caller: caller.tenant.clone(), scalars: Map::new() };
         let Query(query) = Query::<Map<String, Value>>::try_from_uri(&parts.uri).unwrap_or_default();
         audit.add(query.into_iter().filter(|(name, _)| operation.has_query_parameter(name)));
         Some(audit)
@@ -101,6 +105,8 @@ impl<'a> Audit<'a> {
         if let (None, Some(Value::Array(ids))) = (&self.entry.tenant, fields.get("ids")) {
             self.entry.tenant = self.batch_owner(ids).await?;
         }
+        let scalars = fields.iter().filter(|(_, value)| value.is_number() || value.is_boolean());
+        self.scalars = scalars.map(|(name, value)| (quotable(name), value.clone())).collect();
         self.add(fields);
         let unavailable =
             |error| StoreError::Unavailable(format!("the request was not audited, so nothing changed: {error}"));
@@ -117,7 +123,12 @@ impl<'a> Audit<'a> {
     /// Records and logs the outcome. A failure to do so must not hide that outcome from the client.
     pub(crate) async fn finish(mut self, status: StatusCode) {
         self.entry.status = Some(status.as_u16());
-        let entry = if status.is_success() { self.entry } else { self.redacted() };
+        let entry = if status.is_success() {
+            self.entry.details.extend(self.scalars);
+            self.entry
+        } else {
+            self.redacted()
+        };
         log(&entry);
         if let Err(error) = self.store.audit().save(entry, self.caller).await {
             tracing::warn!(%error, "failed to record the status of an audited request");

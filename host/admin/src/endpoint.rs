@@ -292,10 +292,12 @@ impl Endpoint {
             && caller.check(operation.role, operation.scope).is_err()
             && !scope::admits_starter(deps, scope::run_in_path(deps, parts).await?, &parts.method).await?
         {
-            let reason = "the role `send` does not allow this for the run: it reads and cancels only runs that the API \
-                          has started for a flow in the pack's `api.flows`, and reads those of connections' \
-                          schedules";
-            return Err(denied(ApiError::Forbidden(reason.to_owned())));
+            let reason = format!(
+                "token `{}` may not do this with the run: it reads and cancels only runs that the API has started for \
+                 a flow in the pack's `api.flows`, and reads those of connections' schedules",
+                caller.name
+            );
+            return Err(denied(ApiError::Forbidden(reason)));
         }
         Ok(tenant)
     }

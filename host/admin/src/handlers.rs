@@ -3,6 +3,7 @@
 //! Each module declares its operations in `operations()`, above their handlers. To add one, write the handler and
 //! declare it there. Its route, access checks, audit entry and OpenAPI description follow from that.
 
+mod applicable;
 mod audit;
 mod bindings;
 mod body;

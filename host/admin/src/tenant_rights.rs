@@ -46,7 +46,7 @@ const DESTINATION_LIMITS: &str = "rate_limit in_flight_initial in_flight_message
 /// that it may set.
 const ALLOWED: &[(&str, &str)] = &[
     ("openapi", ""),
-    ("whoami", ""),
+    ("whoami", "run message"),
     ("show_tenant", ""),
     ("list_routes", "tenant"),
     ("list_rejections", "tenant route limit"),
@@ -62,7 +62,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("show_run", "wait_ms"),
     ("show_execution", "journal from_step from_child"),
     ("start_run", "tenant pack flow connection input source_key idempotency_key wait_ms"),
-    ("send_signal", "tenant pack name key connection body idempotency_key"),
+    ("send_signal", "tenant pack name key connection run step body idempotency_key"),
     ("cancel_run", ""),
     ("cancel_runs", "ids"),
     ("resolve_run", "as step attempt response"),
@@ -82,7 +82,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("resolve_message", "as response"),
     ("resolve_messages", "ids as"),
     ("list_lanes", "tenant destination degraded"),
-    ("set_gate", "tenant destination gate reason"),
+    ("set_gate", "tenant destination gate reason expected_gate expected_changed_at"),
     // What packs keep for the tenant.
     ("list_records", "tenant pack connection kind prefix after limit"),
     ("list_record_changes", "tenant pack connection prefix cursor limit"),

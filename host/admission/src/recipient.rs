@@ -150,7 +150,7 @@ impl Recipient {
         env: &Env,
     ) -> Webhook {
         let route = RouteName::from(&name);
-        self.webhook(WebhookKind::Signal(name), route, dedup_key, Some(key), body, env)
+        self.webhook(WebhookKind::Signal(name, None), route, dedup_key, Some(key), body, env)
     }
 
     fn webhook(

@@ -128,7 +128,7 @@ impl RouteEntry {
             reused_key: route.reused_key,
             // The events of a signal route start no run. They wake a run that waits for a signal of that name.
             kind: match (&route.signal, &route.app) {
-                (Some(name), _) => WebhookKind::Signal(name.clone()),
+                (Some(name), _) => WebhookKind::Signal(name.clone(), None),
                 (None, Some(_)) => WebhookKind::App,
                 (None, None) => WebhookKind::Provider,
             },

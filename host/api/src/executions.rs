@@ -189,6 +189,9 @@ pub struct ExecutionDetail {
     /// ID of its run's latest execution, unless it is that itself.
     #[schema(required = true)]
     pub latest_execution: Option<WorkItemId>,
+    /// ID of the first execution in the ordering lane in which it is queued behind others.
+    #[schema(required = true)]
+    pub queued_behind: Option<WorkItemId>,
     /// The response that the flow has given to its event's request.
     #[schema(required = true)]
     pub response: Option<StepResponse>,
@@ -210,15 +213,16 @@ impl<'de> Deserialize<'de> for ExecutionDetail {
         #[derive(Deserialize)]
         struct Rest {
             latest_execution: Option<WorkItemId>,
+            queued_behind: Option<WorkItemId>,
             response: Option<StepResponse>,
             children: Vec<Child>,
             next_child: Option<u32>,
             logs: Logs,
             journal: Option<Journal>,
         }
-        let (execution, Rest { latest_execution, response, children, next_child, logs, journal }) =
+        let (execution, Rest { latest_execution, queued_behind, response, children, next_child, logs, journal }) =
             crate::json::flattened(deserializer)?;
-        Ok(Self { execution, latest_execution, response, children, next_child, logs, journal })
+        Ok(Self { execution, latest_execution, queued_behind, response, children, next_child, logs, journal })
     }
 }
 

@@ -162,6 +162,8 @@ pub struct GateStatus {
     pub reason: Option<String>,
     /// When the gate was last changed.
     pub changed_at: Timestamp,
+    /// Whether an operator has set it. A tenant's token can then change no gate of the destination.
+    pub by_operator: bool,
 }
 
 /// Request body of `POST /api/v1/lanes/gate`.
@@ -193,7 +195,7 @@ pub struct GateUpdated {
     /// The reason that was given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// After an opening, what still holds the messages, and which other gates were opened too.
+    /// After an opening, what still holds the messages, and what has become of the tenants' own gates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }

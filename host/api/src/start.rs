@@ -3,7 +3,7 @@
 //! An application starts a run of a pack's flow with `POST /api/v1/runs`. With `POST /api/v1/signals`, it ends the wait
 //! of a run that expects a *signal* with the same name and key.
 
-use forebay_core::model::ids::EventId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, SignalName};
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
@@ -78,11 +78,18 @@ pub struct SendSignal {
     /// The name or ID of the connection that it comes from. It then reaches no run of another account at that app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection: Option<String>,
+    /// The only run that may receive it. Unless that is waiting for it, the request fails with `conflict`, and no run
+    /// ever receives it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<WorkItemId>,
+    /// The number of the only wait that it may end. `run` is then the ID of that wait's execution.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<u32>,
     /// Any JSON value, up to the pack's `limits.response_kib`. Defaults to null.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<serde_json::Value>)]
     pub body: Option<Box<RawValue>>,
-    /// Makes retries safe: for each tenant, connection, pack and name, only the first use of a key sends a signal.
+    /// Makes retries safe: for each tenant, connection, pack, name and `run`, only a key's first use sends a signal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[!-~]{1,255}$")]
     pub idempotency_key: Option<String>,

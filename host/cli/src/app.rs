@@ -153,7 +153,7 @@ async fn set(target: &Target, keys: &KeyArguments) -> Result<(), CliError> {
     if !keys.is_patch() && !edit.sets("authorize_url") && !edit.sets("fields") {
         return Err(not_an_app(name));
     }
-    let response = edit.send(&client, target.query()).await?;
+    let response = keys.send(&edit, &client, target.query()).await?;
     // A preset has the defaults for a known provider. The host verifies an app's webhooks with its client secret,
     // unless it has `webhook_secrets`.
     if let Edit::Replace(_, Some(preset)) = &edit

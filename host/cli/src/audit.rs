@@ -27,6 +27,9 @@ pub(super) struct Arguments {
     /// Filter by API operation
     #[arg(long, help_heading = search::FILTERS, value_name = "ID")]
     operation: Option<String>,
+    /// Leave out the reads of payloads
+    #[arg(long, help_heading = search::FILTERS)]
+    changes_only: bool,
     #[command(flatten)]
     page: search::Page,
     #[command(flatten)]
@@ -35,7 +38,7 @@ pub(super) struct Arguments {
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let query = args.scope.into_query("/api/v1/audit").param("actor", args.actor).param("operation", args.operation);
-    search::list(&args.host, query, args.page, table).await
+    search::list(&args.host, query.param("changes_only", args.changes_only.then_some(true)), args.page, table).await
 }
 
 fn table(entries: &[AuditEntry]) -> String {

@@ -67,9 +67,12 @@ pub(super) enum Command {
         /// Reason to display in `forebay lane show`
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
-        /// When opening a whole destination, keep the gates of single tenants
+        /// When opening a whole destination, also open the gates of single tenants
         #[arg(long)]
-        keep_tenant_gates: bool,
+        open_tenant_gates: bool,
+        /// Fail unless the gate is in this state
+        #[arg(long, value_name = "GATE", value_parser = one_of(Gate::ALL), conflicts_with = "open_tenant_gates")]
+        expected_gate: Option<Gate>,
         #[command(flatten)]
         host: HostArguments,
     },
@@ -83,8 +86,7 @@ Examples:
 
 const SET_HELP: &str = "\
 Takes effect on all hosts within a second and persists across restarts. In-flight attempts complete, and waiting \
-messages can still expire. `closed` has the same effect as `paused`, but says that the stop is indefinite. Opening a \
-whole destination opens the lanes of every tenant, unless you pass --keep-tenant-gates.
+messages can still expire. `closed` has the same effect as `paused`, but says that the stop is indefinite.
 
 Examples:
   forebay lane set sink paused --reason 'maintenance until 18:00'
@@ -129,9 +131,12 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let query = query(tenant, destination).param("degraded", degraded.then_some(true));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: api::Lanes| lane_table(&lanes))
         }
-        Command::Set { lane: LaneSelector { tenant, destination }, gate, reason, keep_tenant_gates, host } => {
+        Command::Set { lane, gate, reason, open_tenant_gates, expected_gate, host } => {
+            let LaneSelector { tenant, destination } = lane;
             let request = api::SetGate { destination, tenant, gate, reason };
-            let path = Query::new("/api/v1/lanes/gate").param("keep_tenant_gates", keep_tenant_gates.then_some(true));
+            let path = Query::new("/api/v1/lanes/gate")
+                .param("open_tenant_gates", open_tenant_gates.then_some(true))
+                .param("expected_gate", expected_gate);
             let response = Client::new(&host)?.post_json(path.as_str(), &request).await?;
             response.print(&host, |result: api::GateUpdated| {
                 let mut text =

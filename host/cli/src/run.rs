@@ -105,6 +105,9 @@ pub(super) enum Command {
     Skip {
         /// Run ID
         id: WorkItemId,
+        /// Give up any failed run: it becomes cancelled, and nothing is undone
+        #[arg(long)]
+        dismiss: bool,
         #[command(flatten)]
         host: HostArguments,
     },
@@ -125,9 +128,12 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Resolve(args) => resolve::run(args).await,
         Command::Replay(args) => replay::run(args).await,
         Command::Erase(args) => erase::run(args).await,
-        Command::Skip { id, host } => {
-            let response = Client::new(&host)?.post(&format!("/api/v1/runs/{id}/skip")).await?;
-            response.print(&host, |run: api::Run| format!("skipped {}: it no longer blocks its lane\n", run.id))
+        Command::Skip { id, dismiss, host } => {
+            let query = Query::new(format!("/api/v1/runs/{id}/skip")).param("dismiss", dismiss.then_some(true));
+            Client::new(&host)?.post(query.as_str()).await?.print(&host, |run: api::Run| match dismiss {
+                true => format!("dismissed {}: it is {}\n", run.id, run.status),
+                false => format!("skipped {}: it no longer blocks its lane\n", run.id),
+            })
         }
     }
 }

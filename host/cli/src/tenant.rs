@@ -150,17 +150,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show { name: Some(name), host, .. } => {
             Client::new(&host)?.get(&format!("/api/v1/tenants/{name}")).await?.print(&host, format_tenant)
         }
-        // The API has one request that creates or changes a tenant, so this first checks that the name is free.
-        Command::Create(args) => match args.target.find().await? {
-            Some(Tenant { name, state, .. }) => {
-                Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")))
-            }
-            None => set(&args, None).await,
-        },
+        Command::Create(args) => {
+            set(&args, Query::new(args.target.path()).param("create_only", Some(true)), None).await
+        }
         Command::Set { args, state } => {
             // The API would create a tenant with a mistyped name.
             args.target.client()?.get(&args.target.path()).await?;
-            set(&args, state).await
+            set(&args, Query::new(args.target.path()), state).await
         }
         Command::Delete { target, no_wait, .. } => {
             let response = target.client()?.delete(&target.path()).await?;
@@ -169,9 +165,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-async fn set(args: &SetArguments, state: Option<TenantState>) -> Result<(), CliError> {
+async fn set(args: &SetArguments, path: Query, state: Option<TenantState>) -> Result<(), CliError> {
     let settings = args.settings(state).map_err(|error| CliError::Usage(format!("--packs: {error}")))?;
-    let response = args.target.client()?.patch(&args.target.path(), &settings).await?;
+    let response = args.target.client()?.patch(path.as_str(), &settings).await?;
     response.print(&args.target.host, format_tenant)
 }
 

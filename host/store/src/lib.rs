@@ -85,7 +85,7 @@ pub use delivery::rate_limits::RateReservation;
 pub use delivery::sharding::ShardId;
 pub use delivery::shards::checkpoints::CheckpointRow;
 pub use delivery::shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
-pub use delivery::shards::gates::{Backoff, GateChange, GateOrigin};
+pub use delivery::shards::gates::{Backoff, ExpectedGate, GateChange, GateOrigin, GateOutcome};
 pub use delivery::shards::hosts::{BlockedLane, HOSTS_MAX, Heartbeat, Membership, Presence};
 pub use delivery::shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use delivery::shards::{ShardLease, ShardRow};
@@ -151,7 +151,7 @@ pub use operations::watchdog::runs::{
 pub use queue::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use queue::compat::{LegacyScan, SchedulerLease};
 pub use queue::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};
-pub use queue::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook, WebhookKind};
+pub use queue::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, SignalReceiver, Webhook, WebhookKind};
 pub use queue::finish::{
     AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, SuccessorLease,
 };

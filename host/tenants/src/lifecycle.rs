@@ -26,6 +26,8 @@ use crate::{Author, TenantError};
 pub struct TenantUpdate {
     /// Whether to create the tenant if it does not exist.
     pub create: bool,
+    /// Whether to fail if the tenant exists.
+    pub create_only: bool,
     /// The new state, which cannot be [`TenantState::Deleting`].
     pub state: Option<TenantState>,
     /// Scheduling weight.
@@ -86,8 +88,8 @@ impl ResourceCache {
     /// # Errors
     ///
     /// [`TenantError::Invalid`] for a value out of range, [`TenantError::NotFound`] for an unknown tenant without
-    /// `create`, and [`TenantError::Conflict`] while it is being deleted. After [`TenantError::Store`], the change may
-    /// have been stored anyway.
+    /// `create`, and [`TenantError::Conflict`] while it is being deleted or for `create_only`. After
+    /// [`TenantError::Store`], the change may have been stored anyway.
     pub async fn update_tenant(&self, tenant: &TenantName, update: &TenantUpdate) -> Result<(), TenantError> {
         // Names that start with `_` belong to the internal owners of the notifications about each tenant.
         if tenant.is_reserved() {
@@ -119,6 +121,9 @@ impl ResourceCache {
             Some(entry) if entry.resource.removed => {
                 let message = format!("tenant `{tenant}` is being deleted: wait until it is erased");
                 return Err(TenantError::Conflict(message));
+            }
+            _ if update.create_only && (entry.is_some() || self.tenants().is_configured(tenant)) => {
+                return Err(TenantError::Conflict(format!("tenant `{tenant}` already exists")));
             }
             Some(entry) => Document::decode(&entry.resource),
             // A tenant from the configuration file has no resource until it is first changed.

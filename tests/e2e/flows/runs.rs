@@ -413,6 +413,7 @@ impl Host {
         tokio::try_join!(
             signals::each_source_ends_a_wait(self),
             signals::loser_of_a_race_stays_available(self),
+            signals::signal_for_one_run_reaches_no_other(self),
             signals::signal_or_timeout_wins(self),
             signals::callback_url_accepts_one_request(self),
             children::parent_collects_results(self),

@@ -1,5 +1,6 @@
 //! `GET /api/v1/audit`, which lists who has changed something or read a payload. `crate::audit` writes the entries.
 
+use axum::Extension;
 use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::ids::AuditId;
@@ -8,6 +9,7 @@ use forebay_store::AuditFilter;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::catalog::Operations;
 use crate::error::ApiError;
 use crate::extract::{Deps, Page, Paged, Period, Query};
 use crate::operation::{Operation, get};
@@ -25,15 +27,21 @@ struct Filter {
     actor: Option<String>,
     /// Filter by operation ID.
     operation: Option<String>,
+    /// Leave out the reads of payloads.
+    #[serde(default)]
+    changes_only: bool,
 }
 
 async fn list(
     State(deps): Deps,
-    Query(Filter { tenant, actor, operation }): Query<Filter>,
+    Extension(operations): Operations,
+    Query(Filter { tenant, actor, operation, changes_only }): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<AuditId>>,
 ) -> Result<Paged<api::AuditEntry>, ApiError> {
     let (since, until) = period.bounds()?;
-    let filter = AuditFilter { tenant, actor, operation, since, until };
+    let reads = operations.iter().filter(|known| changes_only && known.method.is_safe());
+    let excluded_operations = reads.map(|read| read.id).collect();
+    let filter = AuditFilter { tenant, actor, operation, excluded_operations, since, until };
     Ok(Paged(deps.store.audit().list(&filter, page.into()).await?.into()))
 }

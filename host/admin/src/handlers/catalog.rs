@@ -3,16 +3,19 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use forebay_api as api;
 use http::StatusCode;
 
+use super::applicable::Subject;
+use crate::extract::{Deps, Query, Reply};
 use crate::openapi;
 use crate::operation::{Content, Operation, get};
 use crate::scope::Caller;
 
-type Operations = Extension<Arc<[Arc<Operation>]>>;
+pub(super) type Operations = Extension<Arc<[Arc<Operation>]>>;
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -30,7 +33,12 @@ async fn document(Extension(operations): Operations) -> Response {
     Json(openapi::document(&operations)).into_response()
 }
 
-async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<api::Identity> {
+async fn whoami(
+    State(deps): Deps,
+    Extension(operations): Operations,
+    caller: Caller,
+    Query(subject): Query<Subject>,
+) -> Reply<api::Identity> {
     let mut allowed = Vec::new();
     for operation in operations.iter().filter(|operation| operation.check(&caller).is_ok()) {
         allowed.push(operation.id.to_owned());
@@ -39,11 +47,12 @@ async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<api::
             allowed.push(format!("{}.{}", operation.id, option.name));
         }
     }
-    Json(api::Identity {
+    subject.narrow(&deps, &caller, &mut allowed).await?;
+    Ok(Json(api::Identity {
         operations: allowed,
         roles: caller.roles,
         tenant: caller.tenant,
         expires_at: caller.expires_at,
         name: caller.name,
-    })
+    }))
 }

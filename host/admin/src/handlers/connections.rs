@@ -4,6 +4,8 @@
 //!
 //! Grants are stored among the credentials, but these operations reach no other kind of credential (APP-9).
 
+use std::collections::BTreeSet;
+
 use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use forebay_api as api;
@@ -74,7 +76,7 @@ struct Filter {
     app: Option<CredentialName>,
     /// Filter by status. Only `removed` lists the connections that have been disconnected or replaced.
     status: Option<api::ConnectionStatus>,
-    /// Return only the connection that has this account. Requires `app`.
+    /// Return only the connections that have this account, of which each app has at most one.
     account: Option<String>,
 }
 
@@ -162,12 +164,22 @@ async fn list(
             && status.is_none_or(|status| status == connection.status)
     };
     if let Some(account) = account {
-        let app = app.as_ref().ok_or_else(|| ApiError::Unprocessable("`account` needs `app`".to_owned()))?;
-        // An account, such as a Slack workspace, has at most one connection.
-        let owner = credentials.account_owner(app, &account);
-        let owner = owner.filter(|(own, _)| tenant.as_ref().is_none_or(|tenant| tenant == own));
-        let grant = owner.and_then(|(tenant, owner)| credentials.grant_id(&tenant, &owner.connection));
-        let items = Vec::from_iter(grant.and_then(|id| credentials.connection(&id).ok()).filter(is_listed));
+        let apps = match app {
+            Some(app) => BTreeSet::from([app]),
+            None => {
+                let ids = credentials.ids(None, &Listing { tenant: tenant.clone(), ..Listing::ALL });
+                ids.into_iter().map(|id| id.name).collect()
+            }
+        };
+        // An account, such as a Slack workspace, has at most one connection to an app.
+        let items = apps
+            .iter()
+            .filter_map(|app| credentials.account_owner(app, &account))
+            .filter(|(own, _)| tenant.as_ref().is_none_or(|tenant| tenant == own))
+            .filter_map(|(tenant, owner)| credentials.grant_id(&tenant, &owner.connection))
+            .filter_map(|id| credentials.connection(&id).ok())
+            .filter(is_listed)
+            .collect();
         return Ok(Paged(api::List { items, next: None }));
     }
     if status == Some(api::ConnectionStatus::Removed) {

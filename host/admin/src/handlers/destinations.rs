@@ -56,6 +56,8 @@ const AUDITED_KEYS: &[&str] = &[
     "http2",
     "trusted_packs",
     "receipt_days",
+    "version",
+    "reorder",
 ];
 const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, codes::VERSION_CONFLICT];
 
@@ -388,13 +390,13 @@ async fn remove(
     if !configured && !has_pending {
         // A later destination must not inherit the gates, and a tenant must not be able to accumulate them.
         let destination = name.clone();
-        let tenant = caller.tenant;
-        let origin = if tenant.is_some() { GateOrigin::Tenant } else { GateOrigin::Operator };
-        let now = deps.env.now();
-        deps.store
-            .destinations()
-            .set_gate(GateChange { destination, tenant, gate: Gate::Open, reason: None, origin, now })
-            .await?;
+        if let tenant @ Some(_) = caller.tenant {
+            let (origin, now) = (GateOrigin::Tenant, deps.env.now());
+            let change = GateChange { destination, tenant, gate: Gate::Open, reason: None, origin, now };
+            deps.store.destinations().set_gate(change).await?;
+        } else {
+            deps.store.destinations().open_all_gates(destination).await?;
+        }
     }
     Ok(Json(api::DestinationRemoved { name, version, pending }))
 }

@@ -252,9 +252,7 @@ async fn diagnose_gates(deps: &AdminDeps, entry: &MessageEntry) -> Result<Option
     Ok(Some(match gates.iter().find(|gate| gate.tenant.is_none()) {
         Some(api::GateStatus { destination, gate, .. }) => Diagnosis {
             explanation: format!("The destination is {gate} for all tenants."),
-            advice: Some(format!(
-                "To open it, with a token for all tenants: forebay lane set {destination} open --keep-tenant-gates"
-            )),
+            advice: Some(format!("To open it, with a token for all tenants: forebay lane set {destination} open")),
             ..diagnosis
         },
         None => diagnosis,

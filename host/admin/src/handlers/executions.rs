@@ -55,6 +55,10 @@ async fn show(
     if execution.continued || execution.replayed_at.is_some() {
         latest_execution = Some(store.runs().latest_execution(id).await?).filter(|latest| *latest != id);
     }
+    let mut queued_behind = None;
+    if execution.queued_for == Some(api::QueueReason::EarlierRun) {
+        queued_behind = store.queries().lane_heads(id).await?.into_iter().find(|head| *head != id);
+    }
     // Read after the execution, so that one that has ended is never shown without its last lines.
     let logs = store.journals().logs(id).await?;
     // A *pruned* journal is one whose steps retention has deleted, while the execution itself is kept.
@@ -84,8 +88,16 @@ async fn show(
         let steps = if execution.journal_pruned { Vec::new() } else { store.journals().step_page(id, start).await? };
         journal = Some(api::Journal::new(store.journals().head(id).await?.input, steps, execution.step_count));
     }
-    let mut detail =
-        api::ExecutionDetail { execution, latest_execution, response, children, next_child, logs, journal };
+    let mut detail = api::ExecutionDetail {
+        execution,
+        latest_execution,
+        queued_behind,
+        response,
+        children,
+        next_child,
+        logs,
+        journal,
+    };
     redact::run_detail(&deps, &caller, &mut detail);
     // A token with the role `monitor` but not `read` must see no payloads, nor keys that derive from them.
     if caller.only_monitors() {

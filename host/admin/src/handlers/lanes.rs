@@ -13,7 +13,8 @@ use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::failure;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantState;
-use forebay_store::{GateChange, GateOrigin, ShardId};
+use forebay_core::model::time::Timestamp;
+use forebay_store::{ExpectedGate, GateChange, GateOrigin, GateOutcome, ShardId};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -36,9 +37,9 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Lists the Destination Lanes of this host's shards, and all paused or closed gates"),
         post("/api/v1/lanes/gate", "set_gate", set_gate)
             .requires(Role::Operate, Scope::Handler)
-            .audit_values(&["destination", "gate", "keep_tenant_gates"])
+            .audit_values(&["destination", "gate", "reason", "open_tenant_gates", "expected_gate"])
             .summary("Opens, pauses or closes a destination, for all tenants or for one")
-            .errors(&[codes::NOT_FOUND]),
+            .errors(&[codes::NOT_FOUND, codes::CONFLICT]),
     ]
 }
 
@@ -102,9 +103,25 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct GateOptions {
-    /// When opening a destination for all tenants, keep the gates of single tenants instead of opening them too.
+    /// When opening a destination for all tenants, also open the gates of single tenants.
     #[serde(default)]
-    keep_tenant_gates: bool,
+    open_tenant_gates: bool,
+    /// Fail with `conflict` unless the gate is in this state. Opening an open gate never fails.
+    expected_gate: Option<Gate>,
+    /// Likewise, unless the gate has this `changed_at`.
+    expected_changed_at: Option<Timestamp>,
+}
+
+impl GateOptions {
+    fn check(&self, request: &api::SetGate) -> Result<(), ApiError> {
+        let opens_destination = request.gate == Gate::Open && request.tenant.is_none();
+        let is_conditional = self.expected_gate.is_some() || self.expected_changed_at.is_some();
+        if self.open_tenant_gates && (is_conditional || !opens_destination) {
+            let message = "`open_tenant_gates` only goes with opening a whole destination, without an expected gate";
+            return Err(ApiError::Unprocessable(message.to_owned()));
+        }
+        Ok(())
+    }
 }
 
 async fn set_gate(
@@ -114,6 +131,7 @@ async fn set_gate(
     JsonBody(mut request): JsonBody<api::SetGate>,
 ) -> Reply<api::GateUpdated> {
     request.tenant = caller.resolve_tenant(request.tenant)?;
+    options.check(&request)?;
     let destination = request.destination.clone();
     let tenant = request.tenant.clone();
     tenant_rights::check_gates(&deps, &caller, &destination).await?;
@@ -132,15 +150,26 @@ async fn set_gate(
             None => notes.extend(describe_tenant_gates(&gates, &options)),
         }
     }
-    // A tenant's token always has a `tenant` here, so only an operator takes the first branch.
-    if gate == Gate::Open && tenant.is_none() && options.keep_tenant_gates {
-        deps.store.destinations().open_destination_gate(destination).await?;
+    if options.open_tenant_gates {
+        deps.store.destinations().open_all_gates(destination).await?;
     } else {
         let change = GateChange { destination, tenant, gate, reason, origin, now };
-        deps.store.destinations().set_gate(change).await?;
+        let expected = ExpectedGate { gate: options.expected_gate, changed_at: options.expected_changed_at };
+        if let GateOutcome::Unexpected(current) = deps.store.destinations().set_gate_if(change, expected).await? {
+            return Err(changed_meanwhile(current));
+        }
     }
     let api::SetGate { destination, tenant, gate, reason } = request;
     Ok(Json(api::GateUpdated { destination, tenant, gate, reason, notes }))
+}
+
+/// Returns the error for a gate that is not as its caller has expected. `current` is `None` if it is open.
+fn changed_meanwhile(current: Option<GateStatus>) -> ApiError {
+    let Some(GateStatus { gate, reason, changed_at, .. }) = current else {
+        return ApiError::new(codes::CONFLICT, "nothing was changed, because the gate has been opened");
+    };
+    let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    ApiError::new(codes::CONFLICT, format!("nothing was changed, because the gate was {gate} at {changed_at}{reason}"))
 }
 
 /// Describes what holds a lane although its own gate is open. `gates` are those of its destination.
@@ -185,7 +214,7 @@ fn describe_tenant_gates(gates: &[GateStatus], options: &GateOptions) -> Option<
         names.truncate(NAMED_GATES_MAX);
         names.push(format!("and {others} more"));
     }
-    let verb = if options.keep_tenant_gates { "kept" } else { "also opened" };
+    let verb = if options.open_tenant_gates { "also opened" } else { "kept" };
     Some(format!("{verb} the gates of tenants: {}", names.join(", ")))
 }
 

@@ -66,7 +66,9 @@ pub(super) fn operations() -> Vec<Operation> {
             .description("The ID can also be that of any of its executions."),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
-            .summary("Skips a failed run to unblock its lane")
+            .option("dismiss", Role::Operate, Scope::Host)
+            .audit_values(&["dismiss"])
+            .summary("Skips a failed run to unblock its lane, or dismisses it")
             .errors(&[codes::NOT_SKIPPABLE]),
         // The IDs are in the body, so the handler confines them to the caller's tenant. Each `option` names a parameter
         // that a tenant's token may not set.
@@ -248,20 +250,36 @@ pub(super) async fn resource(deps: AdminDeps, caller: Caller, id: WorkItemId) ->
     listed.map(|listed| listed.run).ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
 }
 
-async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct SkipOptions {
+    /// Give the run up, whether or not it blocks a lane. It becomes `cancelled`, and nothing is undone.
+    #[serde(default)]
+    dismiss: bool,
+}
+
+async fn skip(
+    State(deps): Deps,
+    caller: Caller,
+    Path(id): Path<WorkItemId>,
+    Query(SkipOptions { dismiss }): Query<SkipOptions>,
+) -> Reply<api::Run> {
     let latest = deps.store.runs().latest_execution(id).await?;
-    let skipped = deps.store.work().skip_dead(latest).await?;
+    let work = deps.store.work();
+    let is_applied = if dismiss { work.dismiss_dead(latest).await? } else { work.skip_dead(latest).await? };
     let run = resource(deps, caller, id).await?;
-    if !skipped {
-        let status = run.status.as_str();
-        let message = if run.status == api::RunStatus::Failed {
-            "the run has failed but blocks no lane, so there is nothing to skip".to_owned()
-        } else {
-            format!("only a failed run that blocks its lane can be skipped, and this one's status is `{status}`")
-        };
-        return Err(ApiError::in_state(codes::NOT_SKIPPABLE, status, message));
+    if is_applied || (dismiss && run.status == api::RunStatus::Cancelled) {
+        return Ok(Json(run));
     }
-    Ok(Json(run))
+    let status = run.status.as_str();
+    let message = if dismiss {
+        format!("only a failed run can be dismissed, and this one's status is `{status}`")
+    } else if run.status == api::RunStatus::Failed {
+        "the run has failed but blocks no lane: to give it up, pass `dismiss` (--dismiss)".to_owned()
+    } else {
+        format!("only a failed run that blocks its lane can be skipped, and this one's status is `{status}`")
+    };
+    Err(ApiError::in_state(codes::NOT_SKIPPABLE, status, message))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -25,7 +25,7 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Manifest, Schedule};
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
 use forebay_platform::env::Env;
-use forebay_store::{EnqueueOutcome, ScheduleId, Store, Webhook, WebhookKind};
+use forebay_store::{EnqueueOutcome, ScheduleId, SignalReceiver, Store, Webhook, WebhookKind};
 use forebay_tenants::Tenants;
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
@@ -67,10 +67,13 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Send, Scope::Tenant)
             .class(Class::Send)
             .summary("Sends a signal to the run that waits for it")
-            .description("If no run waits for it yet, it is kept for seven days. After a `202`, it is durable.")
+            .description(
+                "Without `run`, it is kept for seven days if no run waits for it yet. After a `202`, it is durable.",
+            )
             .body(api::SendSignal::content())
             .response(StatusCode::ACCEPTED, api::SentSignal::content())
-            .errors(&errors),
+            .errors(&errors)
+            .errors(&[codes::CONFLICT]),
     ]
 }
 
@@ -186,6 +189,10 @@ async fn store(
     let (parsed, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
     let mut webhook = parsed.into_owned(services.tenants(), caller).await?;
+    let is_directed = matches!(webhook.kind, WebhookKind::Signal(_, Some(_)));
+    if let WebhookKind::Signal(_, Some(SignalReceiver { execution, step: None })) = &mut webhook.kind {
+        *execution = deps.store.runs().latest_execution(*execution).await?;
+    }
     if caller.tenant.is_some() {
         deps.store.format_0().keep_event_key(&mut webhook, TENANT_KEY_PREFIX).await?;
     }
@@ -208,9 +215,21 @@ async fn store(
         Err(rejection) => Err(rejection.into()),
     };
     let (event, new_run) = stored.inspect_err(|error| span.fail(error.code().name))?;
+    if is_directed {
+        check_received(deps, event).await?;
+    }
     let audit =
         AuditDetails(vec![("pack", pack.to_string()), ("name", route.to_string()), ("event", event.to_string())]);
     Ok(Stored { event, new_run, audit })
+}
+
+/// Fails unless the run that the signal `event` has named has received it (SIG-5).
+async fn check_received(deps: &AdminDeps, event: EventId) -> Result<(), ApiError> {
+    let signal = deps.store.queries().event(event).await?.and_then(|event| event.signal);
+    if signal.is_some_and(|signal| signal.state == api::SignalState::Consumed) {
+        return Ok(());
+    }
+    Err(ApiError::new(codes::CONFLICT, "the run was not waiting for this signal, so no run has received it"))
 }
 
 impl Parsed {
@@ -310,7 +329,8 @@ impl Parser {
     }
 
     fn signal(&self, json: &[u8]) -> Result<Parsed, ApiError> {
-        let api::SendSignal { pack, name, key, connection: selector, body, idempotency_key } = parse_object(json)?;
+        let api::SendSignal { pack, name, key, connection: selector, run, step, body, idempotency_key } =
+            parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
         // A flow can create a secret callback URL, whose requests reach it as signals of this name. The API must not
         // offer a way around that URL.
@@ -330,9 +350,18 @@ impl Parser {
                 format!("the signal exceeds {limit} bytes: send less, or raise the pack's `limits.response_kib`");
             return Err(ApiError::new(codes::TOO_LARGE, message));
         }
-        let idempotency_key = self.scoped_key(idempotency_key)?;
+        if run.is_none() && step.is_some() {
+            return Err(ApiError::Unprocessable("`step` needs `run`".to_owned()));
+        }
+        let mut idempotency_key = self.scoped_key(idempotency_key)?;
+        if let Some(run) = run {
+            // Otherwise, a key that was used for another receiver would report that this one has the signal.
+            let step = step.map(|step| step.to_string()).unwrap_or_default();
+            idempotency_key = idempotency_key.map(|key| format!("{key} {run} {step}"));
+        }
+        let kind = WebhookKind::Signal(name.clone(), run.map(|execution| SignalReceiver { execution, step }));
         let webhook = recipient.signal(SignalAddress { name, key }, body, idempotency_key.as_deref(), &self.env);
-        Ok(Parsed { webhook, manifest, selector })
+        Ok(Parsed { webhook: Webhook { kind, ..webhook }, manifest, selector })
     }
 
     /// Validates an idempotency key, and returns its stored form.
@@ -457,7 +486,7 @@ mod tests {
             422 the name `callback` is reserved: send a request to the run's callback URL instead
             422 `key` must have at most 512 bytes
             413 the signal exceeds 1024 bytes: send less, or raise the pack's `limits.response_kib`
-            400 malformed request body: unknown field `tenant`, expected one of `pack`, `name`, `key`, `connection`, `body`, `idempotency_key` at line 1 column 9
+            400 malformed request body: unknown field `tenant`, expected one of `pack`, `name`, `key`, `connection`, `run`, `step`, `body`, `idempotency_key` at line 1 column 9
         "#]]
         .assert_eq(&errors);
     }

@@ -21,7 +21,7 @@ use utoipa::IntoParams;
 use crate::deps::{AdminDeps, Services};
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, JsonBody, Page, Paged, Path, Query, Reply};
+use crate::extract::{CreateOnly, Deps, JsonBody, Page, Paged, Path, Query, Reply};
 use crate::operation::{Operation, delete, get, patch};
 use crate::scope::{Caller, Role, Scope};
 
@@ -38,7 +38,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Returns a tenant"),
         patch("/api/v1/tenants/{tenant}", "set_tenant", set)
             .requires(Role::Application, Scope::Host)
-            .audit_values(&["weight", "packs", "quota_mib", "quota_rows", "state"])
+            .audit_values(&["weight", "packs", "quota_mib", "quota_rows", "state", "create_only"])
             .summary("Creates, changes, suspends, disables or resumes a tenant")
             .description(
                 "A tenant that does not exist is created, unless `state` is set. Without the role `admin`, the body must \
@@ -134,6 +134,7 @@ async fn set(
     State(deps): Deps,
     caller: Caller,
     Path(name): Path<TenantName>,
+    Query(CreateOnly { create_only }): Query<CreateOnly>,
     JsonBody(settings): JsonBody<api::TenantSettings>,
 ) -> Reply<api::Tenant> {
     // Any setting needs the role `admin`. Declaring that with `Operation::option` would let a null through, which here
@@ -151,7 +152,8 @@ async fn set(
     }
     let update = TenantUpdate {
         // Suspending a mistyped name must fail instead of creating a tenant.
-        create: state.is_none(),
+        create: state.is_none() || create_only,
+        create_only,
         state,
         quota_mib,
         quota_rows,

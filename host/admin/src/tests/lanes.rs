@@ -84,6 +84,8 @@ async fn gate_is_listed_and_reported_as_block_reason() {
     assert_eq!(server.json("/api/v1/lanes?destination=other").await["gates"], json!([]));
     let open = json!({"destination": "crm", "gate": "open"});
     assert_eq!(server.post("/api/v1/lanes/gate", &open.to_string()).await.status, 200);
+    assert_eq!(server.diagnosis(id).await["reason"], json!("lane_closed"), "the tenant's own gate stays");
+    assert_eq!(server.post("/api/v1/lanes/gate?open_tenant_gates=true", &open.to_string()).await.status, 200);
     assert_eq!(server.json("/api/v1/lanes").await["gates"], json!([]));
     for invalid_body in ["{}", r#"{"destination":"crm","gate":"ajar"}"#, r#"{"destination":"C R M","gate":"open"}"#] {
         assert_eq!(server.post("/api/v1/lanes/gate", invalid_body).await.status, 400, "{invalid_body}");

@@ -68,6 +68,9 @@ pub(crate) struct KeyArguments {
     /// Keys to set, as listed below; separate a list's items with commas
     #[arg(value_name = "KEY=VALUE")]
     keys: Vec<String>,
+    /// Fail if the name is in use
+    #[arg(long)]
+    create_only: bool,
 }
 
 /// What the arguments ask for.
@@ -103,7 +106,7 @@ pub(super) async fn run(Arguments { target, keys }: Arguments) -> Result<(), Cli
     {
         refuse_app(&replaced, "delete")?;
     }
-    edit.send(&client, target.query("")).await?.print(&target.host, format_credential)
+    keys.send(&edit, &client, target.query("")).await?.print(&target.host, format_credential)
 }
 
 impl KeyArguments {
@@ -134,10 +137,20 @@ impl KeyArguments {
                 Ok(Edit::Replace(document, preset))
             }
             None if preset.is_some() => Err(usage("the preset has no credential: give a TYPE in its place")),
+            None if self.create_only => Err(usage("--create-only needs a TYPE or preset=NAME")),
             None => {
                 let keys = types.keys(current_type(current)?)?;
                 Ok(Edit::Patch(read_document(&keys, &pairs, Change::Patch, read_secret)?))
             }
+        }
+    }
+
+    /// Sends the `edit` that [`Self::read`] has returned.
+    pub(crate) async fn send(&self, edit: &Edit, client: &Client, path: Query) -> Result<ApiResponse, CliError> {
+        let path = path.param("create_only", self.create_only.then_some(true));
+        match edit {
+            Edit::Replace(document, _) => client.put(path.as_str(), document).await,
+            Edit::Patch(document) => client.patch(path.as_str(), document).await,
         }
     }
 }
@@ -151,13 +164,6 @@ impl Edit {
         };
         let preset = preset.filter(|preset| preset.credential.get("type") == document.get("type"));
         document.get(key).or_else(|| preset?.credential.get(key)).is_some_and(|value| !value.is_null())
-    }
-
-    pub(crate) async fn send(&self, client: &Client, path: Query) -> Result<ApiResponse, CliError> {
-        match self {
-            Self::Replace(document, _) => client.put(path.as_str(), document).await,
-            Self::Patch(document) => client.patch(path.as_str(), document).await,
-        }
     }
 }
 

@@ -91,8 +91,16 @@ impl FixtureSender {
         let pack = manifest.name.clone();
         let name = name.parse()?;
         let key = entry.key.clone().unwrap_or_default();
-        let request =
-            api::SendSignal { pack, name, key, connection: None, body: entry.body.clone(), idempotency_key: None };
+        let request = api::SendSignal {
+            pack,
+            name,
+            key,
+            connection: None,
+            run: None,
+            step: None,
+            body: entry.body.clone(),
+            idempotency_key: None,
+        };
         self.post("/api/v1/signals", &request).await.map(|()| "sent".to_owned())
     }
 

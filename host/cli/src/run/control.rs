@@ -88,6 +88,12 @@ pub(crate) struct SignalArguments {
     name: SignalName,
     /// The key that the run waits for
     key: String,
+    /// Send it to this run only, and fail unless that is waiting for it
+    #[arg(long, value_name = "ID")]
+    run: Option<WorkItemId>,
+    /// End only the wait with this number, of the execution that --run names
+    #[arg(long, value_name = "N", requires = "run")]
+    step: Option<u32>,
     /// The body, as JSON; defaults to null
     #[arg(long, value_name = "JSON")]
     body: Option<String>,
@@ -193,9 +199,10 @@ fn check_outcome(api::Run { id, status, error, .. }: &api::Run) -> Result<(), Cl
 }
 
 pub(super) async fn signal(args: SignalArguments) -> Result<(), CliError> {
-    let SignalArguments { pack, name, key, body, file, common } = args;
+    let SignalArguments { pack, name, key, run, step, body, file, common } = args;
     let CommonArguments { tenant, connection, idempotency_key, host } = common;
-    let request = api::SendSignal { pack, name, key, connection, body: json_argument(body, file)?, idempotency_key };
+    let request =
+        api::SendSignal { pack, name, key, connection, run, step, body: json_argument(body, file)?, idempotency_key };
     let query = Query::new("/api/v1/signals").param("tenant", tenant);
     Client::new(&host)?.post_json(query.as_str(), &request).await?.print(&host, |sent: api::SentSignal| {
         format!("{} {}\n", if sent.duplicate { "already sent as" } else { "sent" }, sent.event_id)

@@ -141,7 +141,9 @@ fn format_wait_reason(waiting: &api::Waiting) -> String {
 
 /// Formats everything about an execution that has not been said about its run.
 fn format_detail(run: &api::Run, detail: &api::ExecutionDetail) -> String {
-    let api::ExecutionDetail { execution, latest_execution, response, children, next_child, logs, .. } = detail;
+    let api::ExecutionDetail {
+        execution, latest_execution, queued_behind, response, children, next_child, logs, ..
+    } = detail;
     // These fields have already been printed for the run.
     let mut known = vec!["run", "tenant"];
     // The execution is read after the run, and may have gone on since.
@@ -155,6 +157,9 @@ fn format_detail(run: &api::Run, detail: &api::ExecutionDetail) -> String {
     // If the latest execution is the direct successor, the field `continued as` has already named it.
     if let Some(latest) = latest_execution.filter(|latest| Some(*latest) != execution.continued_as) {
         let _ = writeln!(text, "\nthe run's latest execution is {latest}");
+    }
+    if let Some(head) = queued_behind {
+        let _ = writeln!(text, "\nit is queued behind {head}");
     }
     // This is the answer that the flow has given to its webhook's sender.
     if let Some(response) = response {

@@ -232,7 +232,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
             Effect::Signal { id, address, body, trace } => events.push(RunEvent {
                 id: *id.as_bytes(),
                 route: RouteName::from(&address.name),
-                kind: WebhookKind::Signal(address.name),
+                kind: WebhookKind::Signal(address.name, None),
                 source_key: Some(address.key),
                 headers: Vec::new(),
                 body,

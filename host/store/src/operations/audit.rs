@@ -29,6 +29,8 @@ pub struct AuditFilter {
     pub actor: Option<String>,
     /// Matches entries of this operation.
     pub operation: Option<String>,
+    /// Matches entries of any operation but these.
+    pub excluded_operations: Vec<&'static str>,
     /// Matches entries at or after this time.
     pub since: Option<Timestamp>,
     /// Matches entries before this time.
@@ -79,7 +81,7 @@ impl Audit<'_> {
         filter: &AuditFilter,
         page: PageRequest<AuditId>,
     ) -> Result<Page<AuditEntry, AuditId>, StoreError> {
-        let AuditFilter { tenant, actor, operation, since, until } = filter;
+        let AuditFilter { tenant, actor, operation, excluded_operations: _, since, until } = filter;
         let end = until.map(first_id_at).into_iter().chain(page.after).min();
         let bounds = first_id_at(since.unwrap_or_default())..end.unwrap_or(AuditId::from_bytes([u8::MAX; 16]));
         // Each filter offers the range of an index. `scan` follows the most selective one, or else `everything`, and
@@ -140,6 +142,7 @@ impl Listing for AuditFilter {
             admits(&self.tenant, entry.tenant.as_ref())
                 && admits(&self.actor, Some(&entry.actor))
                 && admits(&self.operation, Some(&entry.operation))
+                && !self.excluded_operations.contains(&entry.operation.as_str())
         });
         Ok(entries.into_iter().map(|entry| (entry.id, entry)).collect())
     }

@@ -1,4 +1,5 @@
-//! Takes failed WorkItems out of the ordering lanes that they block, when an operator skips or replays them.
+//! Takes failed WorkItems out of the ordering lanes that they block, when an operator skips, dismisses or replays
+//! them.
 //!
 //! An *ordering lane* is a queue of runs that execute one after another, and its *head* is the first. Under the
 //! failed-head policy `block`, a head that has failed for good (is `dead`) keeps its place, and the runs behind it
@@ -6,20 +7,27 @@
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lane::LaneIds;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{SqlError, query, row_struct};
 
 use super::promotion;
 use crate::StoreError;
-use crate::commit::transaction::Transaction;
+use crate::commit::transaction::{Scope, Transaction};
 use crate::handles::Work;
 
 const LOCK: &str = "
-    SELECT ordinal, state, route_lane_id, source_lane_id
+    SELECT ordinal, pack, work_type, generation, state, route_lane_id, source_lane_id, replayed_at
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 /// Records the operator's decision. The API then refuses to let a tenant replay the run.
 const MARK_SKIPPED: &str = "UPDATE work_item SET is_skipped = 1 WHERE ordinal = :ordinal";
+
+/// Leaves a row like that of a run that was cancelled by force, which keeps its last failure too.
+const DISMISS: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET cancellation = {cancellation_completed}, state = {done}, conclusion = {conclusion_cancelled}
+    FROM {batch} WHERE ordinal = :ordinal AND state = {dead}";
 
 /// `projection_active_key` marks the one active item of a lane that keeps only a source's latest event. It is cleared,
 /// so that the next item can get it.
@@ -30,8 +38,10 @@ const LEAVE_LANES: &str = "
 row_struct! {
     struct LockedItem {
         ordinal: i64,
+        scope: Scope,
         state: WorkState,
         lanes: LaneIds,
+        replayed_at: Option<Timestamp>,
     }
 }
 
@@ -44,6 +54,29 @@ impl Work<'_> {
     pub async fn skip_dead(self, id: WorkItemId) -> Result<bool, StoreError> {
         self.store.write("skip_dead", move |tx| Box::pin(skip(tx, id))).await
     }
+
+    /// Turns a dead item into a cancelled one, and unblocks its lanes. Returns `false` unless it is dead and has not
+    /// been replayed. Its parent and the application have learned of its failure, and are told nothing more.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::skip_dead`].
+    pub async fn dismiss_dead(self, id: WorkItemId) -> Result<bool, StoreError> {
+        self.store.write("dismiss_dead", move |tx| Box::pin(dismiss(tx, id))).await
+    }
+}
+
+async fn dismiss(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {
+    let row: Option<LockedItem> = tx.connection.query_optional(query!(LOCK, id)).await?;
+    let Some(item) = row.filter(|row| row.state == WorkState::Dead && row.replayed_at.is_none()) else {
+        return Ok(false);
+    };
+    if !item.lanes.is_empty() {
+        leave_lanes(tx, vec![(item.ordinal, item.lanes)]).await?;
+    }
+    tx.count_concluded(&item.scope, Some(WorkState::Dead), WorkState::Done, Conclusion::Cancelled);
+    tx.connection.buffer(query!(DISMISS, ordinal = item.ordinal));
+    Ok(true)
 }
 
 async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {

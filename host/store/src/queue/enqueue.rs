@@ -79,7 +79,16 @@ pub enum WebhookKind {
     /// may need new tokens before its pending messages, which use up that quota, can be sent.
     Connection,
     /// Signals with this name, whose keys are the source keys. They start no flow and join no lane.
-    Signal(SignalName),
+    Signal(SignalName, Option<SignalReceiver>),
+}
+
+/// The only execution that may receive a signal. It must be waiting for it already (SIG-5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SignalReceiver {
+    /// The execution.
+    pub execution: WorkItemId,
+    /// The number of its wait. By default, it is the first with the signal's name and key.
+    pub step: Option<u32>,
 }
 
 /// An event of a [`Webhook`], and the WorkItem to create for it.
@@ -150,7 +159,7 @@ impl Webhook {
     pub(super) fn key_scope(&self) -> StorageScope {
         let Some(owner) = &self.owner else { return StorageScope::Tenant };
         // The API can give one flow or signal to the tenant and to the first connections at several apps.
-        let is_named = matches!(self.kind, WebhookKind::Start | WebhookKind::Signal(_))
+        let is_named = matches!(self.kind, WebhookKind::Start | WebhookKind::Signal(..))
             && self.events.first().is_some_and(|event| event.dedup_key.starts_with(API_KEY_PREFIX));
         if is_named { StorageScope::Connection(owner.connection.clone()) } else { owner.key_scope() }
     }
@@ -166,7 +175,7 @@ impl Webhook {
 
     /// Returns the address of `event`, if it is a signal.
     pub(crate) fn signal_address(&self, event: &NewEvent) -> Option<SignalAddress> {
-        let WebhookKind::Signal(name) = &self.kind else { return None };
+        let WebhookKind::Signal(name, _) = &self.kind else { return None };
         Some(SignalAddress { name: name.clone(), key: event.source_key.clone().unwrap_or_default() })
     }
 
@@ -225,7 +234,7 @@ impl EncodedWebhook {
     /// `is_mirror` says that the Event is also offered to legacy workers.
     pub(super) fn origin(&self, is_mirror: bool) -> Origin {
         self.cause.clone().unwrap_or(match self.webhook.kind {
-            WebhookKind::Provider | WebhookKind::Signal(_) => Origin::Route { is_mirror },
+            WebhookKind::Provider | WebhookKind::Signal(..) => Origin::Route { is_mirror },
             WebhookKind::App => Origin::App { is_mirror },
             // `Refuse` shows that the API has asked for this tick. With that origin, the application is notified when
             // the run ends (NTF-2).

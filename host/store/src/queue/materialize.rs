@@ -21,7 +21,6 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use forebay_core::model::account::AccountStamp;
-use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::Ordering;
 use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::{StorageQuota, Usage};
@@ -297,7 +296,7 @@ impl<'a> Plan<'a> {
                 let accounts = accounts.completed(tx.authority.accounts(&encoded.webhook.tenant));
                 let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()), accounts);
                 match encoded.webhook.signal_address(arrival.event) {
-                    Some(address) => self.signals.push(item.insert_signal(tx, address, encoded.sender)),
+                    Some(address) => self.signals.push(item.insert_signal(tx, address, encoded)),
                     None => self.work_items.push(item),
                 }
             }
@@ -359,7 +358,7 @@ impl NewRun {
     /// Returns the insert of a signal's WorkItem. It has no flow to run, so it is done from the start. The signal
     /// itself is added to the transaction's effects, from which `flows::runs` delivers it to a waiting run before the
     /// commit.
-    fn insert_signal(self, tx: &mut Transaction<'_>, address: SignalAddress, sent_by: Option<WorkItemId>) -> Query {
+    fn insert_signal(self, tx: &mut Transaction<'_>, address: SignalAddress, encoded: &EncodedWebhook) -> Query {
         let Self { event_ordinal, id, event_id, tenant, scope, accounts, created_at, .. } = self;
         tx.count_concluded(&scope, None, WorkState::Done, Conclusion::Signal);
         tx.usage.add(&tenant, Usage::rows(1));
@@ -370,7 +369,8 @@ impl NewRun {
             name: address.name,
             tenant: tenant.clone(),
             address: digest,
-            sent_by,
+            sent_by: encoded.sender,
+            receiver: if let WebhookKind::Signal(_, receiver) = encoded.webhook.kind { receiver } else { None },
             accounts,
         });
         tx.effects.touch(created_at);
@@ -398,7 +398,7 @@ impl NewRun {
 fn lane_keys(EncodedWebhook { webhook, cause, .. }: &EncodedWebhook) -> Vec<LaneKey> {
     // A signal has no run. A *successor*, in which a flow continues with an empty journal, takes its predecessor's
     // place at the head of the lanes instead of queueing.
-    if matches!(webhook.kind, WebhookKind::Signal(_)) || matches!(cause, Some(Origin::Successor { .. })) {
+    if matches!(webhook.kind, WebhookKind::Signal(..)) || matches!(cause, Some(Origin::Successor { .. })) {
         return Vec::new();
     }
     let mut keys = Vec::new();

@@ -76,8 +76,8 @@ async fn closed_gate_blocks_only_its_tenant() {
     for id in &ids {
         assert_eq!(harness.entry(*id).await.state, MessageState::Scheduled);
     }
-    harness.set_gate("sink", None, Gate::Open).await;
-    assert_eq!(harness.receiver.next_sorted(10).await, ids, "opening the destination should open all its tenants");
+    harness.set_gate("sink", Some(tenant.as_str()), Gate::Open).await;
+    assert_eq!(harness.receiver.next_sorted(10).await, ids);
     host.stop().await;
 }
 

@@ -44,7 +44,7 @@ impl Host {
 mod smoke {
     use super::*;
 
-    // SLP-1, SIG-1, SIG-2, SIG-3, SIG-4, RUN-3
+    // SLP-1, SIG-1, SIG-2, SIG-3, SIG-4, SIG-5, RUN-3
     #[tokio::test(flavor = "multi_thread")]
     async fn runs_sleep_and_wait_for_signals() -> anyhow::Result<()> {
         let host = &Host::start().await?;
@@ -55,6 +55,7 @@ mod smoke {
             each_signal_ends_one_wait(host),
             signal_passes_the_lane_that_its_run_blocks(host),
             loser_of_a_race_stays_available(host),
+            signal_for_one_run_reaches_no_other(host),
             signal_or_timeout_wins(host),
             signal_stays_within_its_tenant(host),
             bad_signals_are_refused(host),
@@ -158,6 +159,32 @@ pub(super) async fn loser_of_a_race_stays_available(host: &Host) -> anyhow::Resu
     assert_eq!(host.results(&run).await?, ["slept", "200 fast", "timeout", &received("race-end", 2)]);
     assert_eq!(host.fate(&signal).await?["state"], "kept");
     assert_eq!(host.run(json!([wait("race")])).await?, [received("race", 1)]);
+    Ok(())
+}
+
+pub(super) async fn signal_for_one_run_reaches_no_other(host: &Host) -> anyhow::Result<()> {
+    let path = format!("signals?tenant={TENANT}");
+    let send = async |run: &str, name: &str, n: u32| {
+        let body = json!({"key": "one", "n": n});
+        let request =
+            json!({"pack": host.pack, "name": name, "key": "one", "run": run, "body": body, "idempotency_key": "one"});
+        anyhow::Ok(host.api(&path, request).await?.status.as_u16())
+    };
+    let timed_out = host.begin(json!([wait_at_most("one", 1)])).await?;
+    host.ended(&timed_out, "succeeded").await?;
+    let older = host.begin(json!([wait("one")])).await?;
+    host.waiting(&older, "wait").await?;
+    let named = host.begin(json!([super::continue_with(&json!([wait("one")]))])).await?;
+    host.waiting(&host.successor(&named).await?, "wait").await?;
+
+    assert_eq!(send(&timed_out, "go", 1).await?, 409);
+    assert_eq!(send(&named, "other", 2).await?, 409);
+    assert_eq!(send(&named, "go", 3).await?, 202);
+    assert_eq!(host.results(&named).await?, [received("one", 3)]);
+    assert_eq!(send(&named, "go", 3).await?, 202, "a retry");
+    assert_eq!(host.run(json!([wait_at_most("one", 1)])).await?, ["timeout"]);
+    host.signal("one", 4).await?;
+    assert_eq!(host.results(&older).await?, [received("one", 4)]);
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use crate::support::harness::UNREACHABLE_URL;
 use crate::support::paths;
 
 /// Sends a request to a path below `/api/v1/`, asserts its status and returns its body.
-async fn call(harness: &Harness, status: u16, line: &str, body: Value) -> anyhow::Result<Value> {
+pub(super) async fn call(harness: &Harness, status: u16, line: &str, body: Value) -> anyhow::Result<Value> {
     let (method, path) = line.split_once(' ').expect("a method and a path");
     let mut connection = Connection::open(harness.deployment.host.admin).await?;
     let response = connection.call(method, &format!("/api/v1/{path}"), &body).await?;
@@ -17,14 +17,14 @@ async fn call(harness: &Harness, status: u16, line: &str, body: Value) -> anyhow
 }
 
 /// Loads a view in a new page, so that it has the host's present state.
-async fn load(browser: &Browser, harness: &Harness, view: &str) -> anyhow::Result<()> {
+pub(super) async fn load(browser: &Browser, harness: &Harness, view: &str) -> anyhow::Result<()> {
     browser.open("about:blank").await?;
     browser.open(&format!("{}{view}", console_url(harness))).await?;
     browser.wait_until("view loaded", "return document.querySelector('main:not([aria-busy]) h1') !== null").await
 }
 
 /// Sets a control of the open dialog, if it has one of that name. Unlike typing, this reaches collapsed fields too.
-async fn set_field(browser: &Browser, name: &str, value: &str) -> anyhow::Result<()> {
+pub(super) async fn set_field(browser: &Browser, name: &str, value: &str) -> anyhow::Result<()> {
     let script = format!(
         "const control = document.querySelector('dialog[open] [name={name}]'); \
          if (control) control.value = '{value}'; \
@@ -34,7 +34,7 @@ async fn set_field(browser: &Browser, name: &str, value: &str) -> anyhow::Result
 }
 
 /// Submits the open dialog, and returns its result or its error.
-async fn confirm(browser: &Browser) -> anyhow::Result<String> {
+pub(super) async fn confirm(browser: &Browser) -> anyhow::Result<String> {
     browser.click("//dialog//button[@type='submit' and not(@disabled)]").await?;
     let read = async || browser.run("return document.querySelector('.outcome .notice')?.innerText").await;
     Ok(wait::until("the outcome", read, Value::is_string).await?.as_str().unwrap_or_default().to_owned())
@@ -173,11 +173,12 @@ async fn opening_a_gate_reports_the_other_gates() -> anyhow::Result<()> {
     assert_eq!(opened["notes"], json!(["`sink` is still paused for all tenants"]));
 
     call(&harness, 200, "POST lanes/gate", gate(Some("demo"), "closed")).await?;
-    let opened = call(&harness, 200, "POST lanes/gate?keep_tenant_gates=true", gate(None, "open")).await?;
+    let opened = call(&harness, 200, "POST lanes/gate", gate(None, "open")).await?;
     assert_eq!(opened["notes"], json!(["kept the gates of tenants: demo/sink (closed)"]));
     assert_eq!(gated_tenants(&harness).await?, json!(["demo"]));
 
-    let opened = call(&harness, 200, "POST lanes/gate", gate(None, "open")).await?;
+    call(&harness, 422, "POST lanes/gate?open_tenant_gates=true", gate(None, "paused")).await?;
+    let opened = call(&harness, 200, "POST lanes/gate?open_tenant_gates=true", gate(None, "open")).await?;
     assert_eq!(opened["notes"], json!(["also opened the gates of tenants: demo/sink (closed)"]));
     assert_eq!(gated_tenants(&harness).await?, json!([]));
     Ok(())

@@ -19,6 +19,7 @@ use forebay_sql::{SqlError, Value, columns, corrupt, query};
 use strum::FromRepr;
 
 use super::Transaction;
+use crate::SignalReceiver;
 
 pub(crate) const LAST_STEPS: &str = "
     SELECT :id AS id, (SELECT {max}(number) FROM step WHERE work_item_id = :id) AS last_step FROM {batch}";
@@ -55,6 +56,7 @@ pub(crate) struct NewSignal {
     /// A digest of the tenant, pack, name and key. The signal can end a wait that has the same address.
     pub(crate) address: [u8; 32],
     pub(crate) sent_by: Option<WorkItemId>,
+    pub(crate) receiver: Option<SignalReceiver>,
     /// Its owner decides which runs hear it.
     pub(crate) accounts: AccountStamp,
 }

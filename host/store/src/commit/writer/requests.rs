@@ -226,7 +226,7 @@ impl Request {
             Self::Checkpoint(..) | Self::Command(..) => WriteClass::Maintenance,
             // A signal is a webhook that ends a run's wait, so it continues existing work. It must also see the latest
             // waits, which the snapshot of an intake transaction may not have.
-            Self::Enqueue(attempt, _) if matches!(attempt.request.webhook.kind, WebhookKind::Signal(_)) => {
+            Self::Enqueue(attempt, _) if matches!(attempt.request.webhook.kind, WebhookKind::Signal(..)) => {
                 WriteClass::Finish
             }
             Self::Enqueue(..) | Self::Send(..) => WriteClass::Intake,

@@ -26,7 +26,7 @@ const GATES_MAX: u32 = 1 << 20;
 /// Originator of a gate change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GateOrigin {
-    /// An operator. Opening a whole destination also opens the gates of all its tenants.
+    /// An operator.
     Operator,
     /// The tenant that owns the destination. Never overrides a gate set by an operator.
     Tenant,
@@ -57,6 +57,32 @@ pub struct GateChange {
     pub origin: GateOrigin,
     /// Current time.
     pub now: Timestamp,
+}
+
+/// What a gate must be for a change to apply. The default accepts any gate.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ExpectedGate {
+    /// Its state.
+    pub gate: Option<Gate>,
+    /// When it was paused or closed.
+    pub changed_at: Option<Timestamp>,
+}
+
+impl ExpectedGate {
+    /// `current` is `None` for an open gate.
+    fn accepts(self, current: Option<&GateStatus>) -> bool {
+        self.gate.is_none_or(|gate| gate == current.map_or(Gate::Open, |row| row.gate))
+            && self.changed_at.is_none_or(|at| current.is_some_and(|row| row.changed_at == at))
+    }
+}
+
+/// Result of [`Destinations::set_gate_if`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GateOutcome {
+    /// The gate has the new state.
+    Set,
+    /// Nothing was changed. Has the present gate, unless that is open.
+    Unexpected(Option<GateStatus>),
 }
 
 /// A pause that a destination has asked for, with `Retry-After` or through a flow.
@@ -124,22 +150,31 @@ impl Destinations<'_> {
         Ok(tenant.is_some())
     }
 
-    /// Sets a gate. Other hosts see the change within a second.
+    /// Sets one gate. Other hosts see the change within a second.
     ///
     /// # Errors
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn set_gate(self, change: GateChange) -> Result<(), StoreError> {
-        self.store.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
+        self.set_gate_if(change, ExpectedGate::default()).await.map(drop)
     }
 
-    /// Opens the gate that applies to all tenants of a destination, and keeps the gates of single tenants.
+    /// Like [`Destinations::set_gate`], if the gate is as `expected`. Opening an open gate always succeeds.
     ///
     /// # Errors
     ///
     /// As for [`Destinations::set_gate`].
-    pub async fn open_destination_gate(self, destination: DestinationName) -> Result<(), StoreError> {
-        self.store.write_urgent("set_gate", move |tx| Box::pin(open_destination(tx, destination))).await
+    pub async fn set_gate_if(self, change: GateChange, expected: ExpectedGate) -> Result<GateOutcome, StoreError> {
+        self.store.write_urgent("set_gate", move |tx| Box::pin(set(tx, change, expected))).await
+    }
+
+    /// Opens the gate of a destination, and those of all its tenants.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Destinations::set_gate`].
+    pub async fn open_all_gates(self, destination: DestinationName) -> Result<(), StoreError> {
+        self.store.write_urgent("set_gate", move |tx| Box::pin(open_all(tx, destination))).await
     }
 
     /// Returns the stored backoffs, some of which may have ended.
@@ -169,8 +204,12 @@ const INCREMENT_VERSION: &str = "UPDATE mark SET value = value + 1 WHERE name = 
 ///
 /// Origin 1 marks a pause that an earlier release has stored after a `410`. It is ignored.
 const GATES: &str = "
-    SELECT destination, tenant, gate, reason, changed_at FROM destination_gate WHERE origin <> 1
+    SELECT destination, tenant, gate, reason, changed_at, origin FROM destination_gate WHERE origin <> 1
     ORDER BY destination, tenant LIMIT :limit";
+
+const LOCK_GATE: &str = "
+    SELECT destination, tenant, gate, reason, changed_at, origin FROM destination_gate
+    WHERE destination = :destination AND tenant = :tenant AND origin <> 1 FOR UPDATE";
 
 const OPEN: &str = "DELETE FROM destination_gate WHERE destination = :destination AND tenant = :tenant";
 
@@ -213,7 +252,14 @@ impl Backoff {
 
 from_row!(|row| EndpointName { tenant, destination, connection: row.get("connection_number")? });
 from_row!(|row| Backoff { endpoint: row.read()?, started_at, ends_at });
-from_row!(|row| GateStatus { destination, tenant: row.get::<OptionalTenant>("tenant")?.0, gate, reason, changed_at });
+from_row!(|row| GateStatus {
+    destination,
+    tenant: row.get::<OptionalTenant>("tenant")?.0,
+    gate,
+    reason,
+    changed_at,
+    by_operator: row.get::<u32>("origin")? == GateOrigin::Operator.code(),
+});
 
 /// Makes all hosts reload the gates after this transaction. Call it before changing any gate, so that all transactions
 /// lock the version's row first and cannot deadlock.
@@ -222,29 +268,31 @@ pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
     tx.connection.buffer(query!(INCREMENT_VERSION));
 }
 
-async fn open_destination(tx: &mut Transaction<'_>, name: DestinationName) -> Result<(), SqlError> {
+async fn open_all(tx: &mut Transaction<'_>, name: DestinationName) -> Result<(), SqlError> {
     begin_change(tx);
-    let destination = &name;
-    let tenant = "";
-    tx.connection.buffer(query!(OPEN, destination, tenant));
+    tx.connection.buffer(query!(OPEN_ALL, destination = &name));
     Ok(())
 }
 
-async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
+async fn set(tx: &mut Transaction<'_>, change: GateChange, expected: ExpectedGate) -> Result<GateOutcome, SqlError> {
     begin_change(tx);
     let GateChange { ref destination, tenant, gate, reason, origin, now } = change;
     let tenant = tenant.as_ref().map_or("", TenantName::as_str);
+    let current: Option<GateStatus> = tx.connection.query_optional(query!(LOCK_GATE, destination, tenant)).await?;
+    let stays_open = gate == Gate::Open && current.is_none();
+    if !stays_open && !expected.accepts(current.as_ref()) {
+        return Ok(GateOutcome::Unexpected(current));
+    }
     // `INSERT` leaves an existing row alone, so each origin first deletes the rows that it may override.
-    match (origin, gate, tenant) {
-        (GateOrigin::Tenant, _, _) => tx.connection.buffer(query!(OPEN_AS_TENANT, destination, tenant)),
-        (GateOrigin::Operator, Gate::Open, "") => tx.connection.buffer(query!(OPEN_ALL, destination)),
-        (GateOrigin::Operator, _, _) => tx.connection.buffer(query!(OPEN, destination, tenant)),
+    match origin {
+        GateOrigin::Tenant => tx.connection.buffer(query!(OPEN_AS_TENANT, destination, tenant)),
+        GateOrigin::Operator => tx.connection.buffer(query!(OPEN, destination, tenant)),
     }
     if gate != Gate::Open {
         let origin = origin.code();
         tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, origin, changed_at = now));
     }
-    Ok(())
+    Ok(GateOutcome::Set)
 }
 
 async fn back_off(tx: &mut Transaction<'_>, mut backoffs: Vec<Backoff>) -> Result<(), SqlError> {

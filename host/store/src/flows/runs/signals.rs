@@ -18,6 +18,8 @@
 //!   them in the same transaction, and holds the address's stripe of `signal_lock` while doing so.
 //! - A signal is marked as consumed by the transaction that copies it into a journal.
 
+mod directed;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_core::model::account::{AccountStamp, Accounts, Choice};
@@ -32,6 +34,7 @@ use forebay_core::model::step::{StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, SqlError, columns, from_row, query, row_struct};
 
+use self::directed::DirectedSignal;
 use crate::catalog::connections::SharedEntries;
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::NewSignal;
@@ -209,11 +212,14 @@ struct Candidates {
 
 /// The addresses to which a transaction has added signals or waits.
 #[derive(Default)]
-pub(super) struct Rendezvous(BTreeMap<Address, Additions>);
+pub(super) struct Rendezvous {
+    addresses: BTreeMap<Address, Additions>,
+    directed: Vec<DirectedSignal>,
+}
 
 impl Rendezvous {
     fn add(&mut self, address: Address, tenant: TenantName, stamp: &AccountStamp, now: Timestamp) -> &mut Additions {
-        let additions = self.0.entry(address).or_insert_with(|| Additions {
+        let additions = self.addresses.entry(address).or_insert_with(|| Additions {
             tenant,
             apps: BTreeSet::new(),
             signals: Vec::new(),
@@ -257,14 +263,14 @@ impl Rendezvous {
         let signals = std::mem::take(&mut tx.effects.signals);
         let expire_at = now + SIGNAL_LIFETIME;
         let mut inserts = Vec::with_capacity(signals.len());
-        for NewSignal { event_id, ordinal, name, tenant, address, sent_by, accounts } in signals {
+        for NewSignal { event_id, ordinal, name, tenant, address, sent_by, receiver, accounts } in signals {
             let (sender_app, sender_id) = owner_columns(&accounts);
             inserts.push(query!(
                 INSERT_SIGNAL,
                 event_id,
                 ordinal,
                 name = name.as_str(),
-                address,
+                address = if receiver.is_some() { directed::stored_address(event_id) } else { address },
                 expire_at,
                 is_consumed = false,
                 sent_by,
@@ -272,8 +278,13 @@ impl Rendezvous {
                 sender_app,
                 sender_id
             ));
-            let additions = self.add(address, tenant, &accounts, now);
-            additions.signals.push(QueuedSignal { expire_at, ordinal, event_id, accounts });
+            let signal = QueuedSignal { expire_at, ordinal, event_id, accounts };
+            if let Some(receiver) = receiver {
+                self.directed.push(DirectedSignal { signal, address, receiver });
+            } else {
+                let additions = self.add(address, tenant, &signal.accounts, now);
+                additions.signals.push(signal);
+            }
         }
         tx.connection.buffer(inserts);
     }
@@ -289,11 +300,15 @@ impl Rendezvous {
         let rows = tx.connection.query_all(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
         let mut outstanding = Vec::new();
         let mut released = Vec::new();
+        let mut discarded = Vec::new();
         for WithdrawnStep { work_item_id, number, finished_at, message_id, tenant, signal } in rows {
             if finished_at.is_none() {
                 outstanding.push(((work_item_id, number), message_id));
             }
-            if let Some((address, signal)) = signal {
+            let Some((address, signal)) = signal else { continue };
+            if address == directed::stored_address(signal.event_id) {
+                discarded.push(signal.event_id);
+            } else {
                 released.push(query!(RELEASE, event_id = signal.event_id));
                 let additions = self.add(address, tenant, &signal.accounts, now);
                 additions.signals.push(signal);
@@ -301,6 +316,7 @@ impl Rendezvous {
         }
         let StepError { kind, message } = StepError::withdrawn();
         tx.connection.buffer(released);
+        directed::discard(tx, discarded, now);
         tx.connection.buffer(steps.into_iter().map(|(run, number)| {
             query!(WITHDRAW, run, number, now, error_kind = kind.as_str(), error = message.as_str())
         }));
@@ -309,22 +325,23 @@ impl Rendezvous {
 
     /// Gives each signal of each address, in order, to the first wait that hears it, and ends those steps.
     pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
-        lock(tx, self.0.keys().copied());
+        lock(tx, self.addresses.keys().copied());
         // No wait times out while its run is held after a rewind, so that a signal that was lost can still be resent
         // (REW-8, REW-10).
         let is_on_hold = tx.tenants.is_on_hold();
         let restored = tx.tenants.restored_work();
-        let is_held =
-            |wait: &QueuedWait| is_on_hold || restored.is_some_and(|restored| restored.covers(wait.started_at));
-        while !self.0.is_empty() {
+        let is_in_time = |wait: &QueuedWait| {
+            now <= wait.due_at || is_on_hold || restored.is_some_and(|restored| restored.covers(wait.started_at))
+        };
+        while !self.addresses.is_empty() {
             let candidates = self.read_candidates(tx).await?;
             let keys = candidates.values().flat_map(|candidates| &candidates.waits).map(QueuedWait::step);
             let open = LockedRuns::lock(tx, keys.collect()).await?;
-            let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_held(wait));
+            let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && is_in_time(wait);
             let mut pairs = Vec::new();
             let mut dead = Vec::new();
             for (address, candidates) in candidates {
-                let Some(mut additions) = self.0.remove(&address) else { continue };
+                let Some(mut additions) = self.addresses.remove(&address) else { continue };
                 let is_enough = additions.has_read_enough(&candidates, is_live);
                 // A *dead* wait has timed out, or its step or run has ended.
                 let (live, ended): (Vec<_>, Vec<_>) = candidates.waits.into_iter().partition(is_live);
@@ -337,14 +354,14 @@ impl Rendezvous {
                 } else {
                     // The live waits that do not hear a signal stay in their queue, so the page has to grow.
                     additions.skipped = SKIPPED_WAITS_PAGE + 2 * live.len();
-                    self.0.insert(address, additions);
+                    self.addresses.insert(address, additions);
                 }
             }
             resume::delete_waits(tx, dead);
             let outcomes = consume(tx, pairs).await?;
             open.finish(tx, outcomes, now).await?;
         }
-        Ok(())
+        directed::deliver(tx, self.directed, is_in_time, now).await
     }
 
     /// Returns the candidates of the addresses that have both signals and waits, and forgets the other addresses.
@@ -352,7 +369,7 @@ impl Rendezvous {
     /// The tenants' apps are read along with the queues. An address that has lacked one stays, to be read again.
     async fn read_candidates(&mut self, tx: &mut Transaction<'_>) -> Result<BTreeMap<Address, Candidates>, SqlError> {
         let [mut app_signals, mut own_signals, mut app_waits, mut own_waits] = [const { Vec::new() }; 4];
-        for (&address, additions) in &self.0 {
+        for (&address, additions) in &self.addresses {
             let limit = additions.limit();
             let since = additions.since;
             for queue in BTreeSet::from_iter(additions.waits.values().flat_map(|wait| additions.heard_by(wait))) {
@@ -379,7 +396,7 @@ impl Rendezvous {
         let mut reads = ReadBatch::default();
         let signals = reads.add(app_signals.into_iter().chain(own_signals));
         let waits = reads.add(app_waits.into_iter().chain(own_waits));
-        let tenants = BTreeSet::from_iter(self.0.values().map(|additions| &additions.tenant));
+        let tenants = BTreeSet::from_iter(self.addresses.values().map(|additions| &additions.tenant));
         let accounts = reads.add(tenants.into_iter().map(|name| query!(ACCOUNTS, name)));
         let results = reads.fetch(&mut tx.connection).await?;
         let accounts =
@@ -392,7 +409,7 @@ impl Rendezvous {
             found.entry(address).or_default().waits.push(wait);
         }
         let mut candidates = BTreeMap::new();
-        self.0.retain(|address, additions| {
+        self.addresses.retain(|address, additions| {
             let known = additions.apps.len();
             additions.apps.extend(accounts.get(&additions.tenant).into_iter().flat_map(|now| now.0.keys().cloned()));
             if additions.apps.len() > known {

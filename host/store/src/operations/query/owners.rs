@@ -3,7 +3,7 @@
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_sql::{ReadBatch, query};
+use forebay_sql::{ReadBatch, columns, query};
 
 use crate::StoreError;
 use crate::handles::Queries;
@@ -19,6 +19,14 @@ const MESSAGE_PACK: &str = "
     WHERE message.id = :id";
 
 const GIVEN_UP: &str = "SELECT id FROM work_item WHERE id = :id AND (is_skipped = 1 OR cancellation <> 0)";
+
+const LANE_HEADS: &str = "
+    SELECT source_head.id AS source_head, route_head.id AS route_head FROM work_item AS own
+    LEFT JOIN lane AS source_lane ON source_lane.id = own.source_lane_id
+    LEFT JOIN work_item AS source_head ON source_head.ordinal = source_lane.head
+    LEFT JOIN lane AS route_lane ON route_lane.id = own.route_lane_id
+    LEFT JOIN work_item AS route_head ON route_head.ordinal = route_lane.head
+    WHERE own.id = :id";
 
 /// Identifies a row that belongs to a tenant.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +49,17 @@ impl Queries<'_> {
     pub async fn is_given_up(self, id: WorkItemId) -> Result<bool, StoreError> {
         let found: Option<WorkItemId> = self.store.query_optional(query!(GIVEN_UP, id)).await?;
         Ok(found.is_some())
+    }
+
+    /// Returns the first execution in each ordering lane that the execution `id` is in, which may be itself.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn lane_heads(self, id: WorkItemId) -> Result<Vec<WorkItemId>, StoreError> {
+        let rows = self.store.query(query!(LANE_HEADS, id)).await?;
+        let heads: Vec<(Option<WorkItemId>, Option<WorkItemId>)> = rows.all(columns!(source_head, route_head))?;
+        Ok(heads.into_iter().flat_map(|(source, route)| [source, route]).flatten().collect())
     }
 
     /// Returns the tenant of each row, or `None` if the row does not exist.

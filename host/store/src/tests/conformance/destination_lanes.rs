@@ -6,7 +6,7 @@ use forebay_core::model::message::{AfterAttempt, NewMessage};
 
 use super::publishing::{acquire, admit, record, schedule_message};
 use super::*;
-use crate::{GateChange, GateOrigin, RedriveOutcome, Resolution, ResolveOutcome};
+use crate::{ExpectedGate, GateChange, GateOrigin, GateOutcome, RedriveOutcome, Resolution, ResolveOutcome};
 
 const NOW: Timestamp = START;
 
@@ -59,7 +59,22 @@ async fn gate_persists_until_opened() {
     assert_eq!(gates(&fixture).await, [row(None, Gate::Closed, "Operator"), all[2].clone()]);
     set("other", None, Gate::Open, GateOrigin::Operator).await;
     set("sink", None, Gate::Open, GateOrigin::Operator).await;
-    assert_eq!(gates(&fixture).await, [], "opening a destination opens it for every tenant");
+    assert_eq!(gates(&fixture).await, [all[2].clone()], "opening a destination keeps the gates of tenants");
+
+    for (gate, changed_at, is_expected) in [
+        (Gate::Open, None, false),
+        (Gate::Closed, Some(NOW), false),
+        (Gate::Paused, Some(Timestamp::MAX), false),
+        (Gate::Paused, Some(NOW), true),
+    ] {
+        let close = change("sink", Some("umbrella"), Gate::Closed, GateOrigin::Operator);
+        let expected = ExpectedGate { gate: Some(gate), changed_at };
+        let outcome = fixture.store.destinations().set_gate_if(close, expected).await.unwrap();
+        assert_eq!(outcome == GateOutcome::Set, is_expected, "{expected:?}");
+        assert_eq!(gates(&fixture).await[0].2 == Gate::Closed, is_expected, "{expected:?}");
+    }
+    fixture.store.destinations().open_all_gates("sink".parse().unwrap()).await.unwrap();
+    assert_eq!(gates(&fixture).await, []);
     assert!(changes.has_changed().unwrap());
 }
 

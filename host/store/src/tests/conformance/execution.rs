@@ -185,7 +185,7 @@ pub(super) fn successor(source_key: Option<&str>) -> Operation {
 /// Builds a signal for [`wait_for`].
 pub(super) fn signal(fixture: &Fixture, key: &str, body: &str) -> Webhook {
     let event = fixture.event(&format!("{:?}", fixture.entropy()), Some(key), body);
-    Webhook { kind: WebhookKind::Signal(address(key).name), ..fixture.webhook(vec![event]) }
+    Webhook { kind: WebhookKind::Signal(address(key).name, None), ..fixture.webhook(vec![event]) }
 }
 
 pub(super) async fn send_signal(fixture: &Fixture, key: &str, body: &str) {

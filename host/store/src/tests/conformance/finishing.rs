@@ -159,6 +159,28 @@ async fn dead_head_blocks_lane_until_skipped() {
 // CLM-8
 #[apply(all_engines)]
 #[tokio::test]
+async fn dismissed_head_unblocks_its_lane_unless_it_was_replayed() {
+    let fixture = start().await;
+    let (_, head) = fixture.deliver("d-1", Some("repo")).await;
+    let (_, next) = fixture.deliver("d-2", Some("repo")).await;
+    let dead = || Disposition::Dead { failure: failure(), leaves_lane: false, changes: None };
+    let item = fixture.claim(1).await.pop().unwrap();
+    assert!(!fixture.store.work().dismiss_dead(head).await.unwrap(), "not dead yet");
+    fixture.finish(&item, dead()).await;
+    assert_eq!(fixture.store.queries().lane_heads(next).await.unwrap(), [head]);
+
+    assert!(fixture.store.work().dismiss_dead(head).await.unwrap());
+    assert_eq!(fixture.state(head).await, WorkState::Done);
+    let claimed = fixture.claim(10).await;
+    assert_eq!(ids(&claimed), [next]);
+    fixture.finish(&claimed[0], dead()).await;
+    fixture.replay(next).await;
+    assert!(!fixture.store.work().dismiss_dead(next).await.unwrap(), "its replay goes on");
+}
+
+// CLM-8
+#[apply(all_engines)]
+#[tokio::test]
 async fn dead_head_leaving_unblocks_lane() {
     let fixture = start().await;
     fixture.deliver("d-1", Some("repo")).await;

@@ -177,7 +177,9 @@ impl Workload {
             }
         }
         if let Some(id) = self.dead.choose(&mut self.rng) {
-            if self.rng.random() {
+            if self.rng.random_ratio(1, 4) {
+                self.fixture.store.work().dismiss_dead(*id).await.unwrap();
+            } else if self.rng.random() {
                 self.fixture.store.work().skip_dead(*id).await.unwrap();
             } else {
                 self.fixture.replay(*id).await;

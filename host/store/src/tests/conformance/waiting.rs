@@ -144,7 +144,7 @@ async fn signal_reaches_only_its_address_and_only_once() {
     for stray in [
         signal(&fixture, "A", "key"),
         Webhook { tenant: neighbour, ..signal(&fixture, "a", "tenant") },
-        Webhook { kind: WebhookKind::Signal("other".parse().unwrap()), ..signal(&fixture, "a", "name") },
+        Webhook { kind: WebhookKind::Signal("other".parse().unwrap(), None), ..signal(&fixture, "a", "name") },
     ] {
         fixture.store.work().enqueue(stray).await.unwrap();
     }

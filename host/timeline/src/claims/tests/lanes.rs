@@ -153,6 +153,7 @@ fn gates_apply_incrementally_and_to_new_lanes() {
     };
     harness.apply(&[row_to("a", 1), row_to("b", 2)]);
     let paused = |name: &str| GateStatus {
+        by_operator: true,
         destination: name.parse().unwrap(),
         tenant: None,
         gate: Gate::Paused,
