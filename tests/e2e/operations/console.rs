@@ -1,7 +1,9 @@
 //! Browser tests of the console: operator workflows, XSS protection and accessibility.
 
 mod actions;
+mod dead_ends;
 mod statuses;
+mod targets;
 
 use std::collections::BTreeSet;
 

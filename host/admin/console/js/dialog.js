@@ -2,13 +2,14 @@
 //
 // Actions call `confirm`, usually through `actionButton` in actions/common.js. Views call `inspect` to show details.
 
+import { pointToFields } from "./advice.js";
 import { ApiError } from "./api.js";
 import { h } from "./dom.js";
 import { readFields, renderFields } from "./fields.js";
 
 let onComplete = () => {};
 
-/** Registers a callback to run when a dialog closes after a successful action. */
+/** Registers a callback to run when a dialog closes after an action that has succeeded or met a conflict. */
 export function onActionComplete(callback) {
   onComplete = callback;
 }
@@ -50,6 +51,7 @@ export function confirm({
   const closed = new AbortController();
   let isBusy = false;
   let isDone = false;
+  let isStale = false;
   const submit = async (event) => {
     event.preventDefault();
     if (isBusy) return;
@@ -65,9 +67,13 @@ export function confirm({
       for (const field of form.querySelectorAll(".field, :scope > details")) field.remove();
     } catch (error) {
       if (!(error instanceof ApiError)) console.error(error);
-      outcome.replaceChildren(errorNotice(error));
+      isStale ||= error.status === 409;
       // The error may have made another field apply.
       update();
+      const shown = fields.filter(({ name }) => name in values());
+      const message = pointToFields(error.message, shown);
+      if (message !== error.message) form.querySelector(":scope > details")?.setAttribute("open", "");
+      outcome.replaceChildren(errorNotice(error, message));
     }
     isBusy = submitButton.disabled = cancel.disabled = false;
     (isDone ? cancel : submitButton).focus();
@@ -93,7 +99,7 @@ export function confirm({
   window.addEventListener("keydown", blockEscape, { signal: closed.signal });
   dialog.addEventListener("close", () => {
     closed.abort();
-    if (isDone) onComplete();
+    if (isDone || isStale) onComplete();
   });
   update();
   (form.querySelector("input, select, textarea") ?? cancel).focus();
@@ -143,13 +149,13 @@ function ignoreDoubleClick(event) {
 }
 
 /** Renders a failed action with the server's error message. */
-function errorNotice(error) {
+function errorNotice(error, message = error.message) {
   const status = error instanceof ApiError && error.status ? ` (${error.status} ${error.code})` : "";
   return h(
     "div",
     { class: "notice tone-bad", role: "alert" },
     h("strong", null, `Request failed${status}`),
-    h("p", null, error.message),
+    h("p", null, message),
     error.details,
   );
 }

@@ -48,6 +48,7 @@ export async function fetchPage(get, path, filter) {
 /** Explains an empty page. `hint` says how to create the first item. */
 export function emptyText(noun, query, page, hint) {
   if (page.next) return `No matching ${noun} so far. Select “Next page” to keep searching.`;
+  if (query.get("after")) return `No further ${noun}.`;
   return query.size > 0 ? `No ${noun} match these filters.` : `No ${noun} yet. ${hint}`;
 }
 
@@ -103,7 +104,7 @@ function control({ name, type, options, suggestions, placeholder = "any" }, valu
     return h(
       "select",
       { name, onchange: (event) => event.currentTarget.form.requestSubmit() },
-      ["", ...options].map(option),
+      [...new Set(["", ...options, value])].map(option),
     );
   }
   if (type === "datetime-local") return h("input", { name, type, value: new Date(value).toJSON()?.slice(0, 19) });
@@ -119,17 +120,23 @@ function control({ name, type, options, suggestions, placeholder = "any" }, valu
   ];
 }
 
-/** Renders links to the first and next pages of a list. */
+/** The key under which this tab remembers the cursor of the page before `after`. The API pages only forwards. */
+const previousKey = (path, after) => `forebay.previous ${path} ${after}`;
+
+/** Renders links to the first, previous and next pages of a list. */
 export function pager(path, query, next) {
-  const pageLink = (text, after) =>
-    h("a", { href: `#${withQuery(path, { ...Object.fromEntries(query), after })}`, class: "button" }, text);
-  const isFirst = !query.get("after");
-  if (isFirst && !next) return null;
+  const pageLink = (text, after, onclick) =>
+    h("a", { href: `#${withQuery(path, { ...Object.fromEntries(query), after })}`, class: "button", onclick }, text);
+  const current = query.get("after") ?? "";
+  if (!current && !next) return null;
+  const previous = current ? sessionStorage.getItem(previousKey(path, current)) : null;
+  const remember = () => sessionStorage.setItem(previousKey(path, next), current);
   return h(
     "nav",
     { class: "pager", "aria-label": "Pages" },
-    isFirst ? null : pageLink("First page", null),
-    next ? pageLink("Next page", next) : h("span", { class: "none" }, "This is the last page."),
+    current ? pageLink("First page", null) : null,
+    previous === null ? null : pageLink("Previous page", previous),
+    next ? pageLink("Next page", next, remember) : h("span", { class: "none" }, "This is the last page."),
   );
 }
 

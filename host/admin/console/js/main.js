@@ -25,13 +25,7 @@ acceptSignInLink();
 // Opening such a link where the console is already shown changes only the fragment.
 window.addEventListener("hashchange", () => acceptSignInLink() && location.reload());
 if (token() === null) showSignIn();
-else get("/api/v1/whoami").then(start, showStartError);
-
-function showStartError(error) {
-  if (error.status === 401) return showSignIn(error.message);
-  const retry = button("Retry", "primary", () => location.reload());
-  document.body.replaceChildren(h("main", { class: "sign-in panel" }, brand(), h("p", null, error.message), retry));
-}
+else get("/api/v1/whoami").then(start, (error) => showSignIn(error.message));
 
 function start(caller) {
   setCaller(caller);
@@ -128,7 +122,10 @@ function showSignIn(errorMessage) {
   });
   const submit = (event) => {
     event.preventDefault();
-    storeToken(input.value.trim());
+    // Editors and chats put curly quotes around pasted text. `fetch` refuses a header with such characters.
+    const value = input.value.replace(/^[\s\p{Pi}\p{Pf}\p{Cf}„]+|[\s\p{Pi}\p{Pf}\p{Cf}]+$/gu, "");
+    if (!/^[ -\xff]+$/.test(value)) return showSignIn("This is not a token: it has a character that none has.");
+    storeToken(value);
     // Reloading discards everything that was fetched with an earlier token.
     location.reload();
   };
@@ -150,6 +147,8 @@ function showSignIn(errorMessage) {
         ),
         errorMessage ? h("div", { class: "notice tone-bad", role: "alert" }, errorMessage) : null,
         h("button", { type: "submit", class: "primary" }, "Sign in"),
+        // The host may accept the stored token later, once it is reachable or an operator has acted.
+        token() !== null && button("Retry with the same token", "plain", () => location.reload()),
       ),
     ),
   );

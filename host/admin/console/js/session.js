@@ -23,6 +23,22 @@ export function isAdmin() {
   return caller.roles.includes("admin");
 }
 
+/** Returns true if the token may operate all tenants, which includes what a pack offers to no application. */
+export function isOperator() {
+  return caller.tenant === null && (isAdmin() || caller.roles.includes("operate"));
+}
+
+/**
+ * Returns a function like `can`, for the operations on one execution or message.
+ * @param {Get} get
+ * @param {Params<"GET", "/api/v1/whoami">} subject
+ * @returns {Promise<(operation: string) => boolean>}
+ */
+export async function rightsTo(get, subject) {
+  const { operations } = await get("/api/v1/whoami", subject);
+  return (operation) => operations.includes(operation);
+}
+
 /** Returns true if the token may see payloads, and so may search by keys. */
 export function canRead() {
   // A journal has the complete requests and responses of a run, so this permission stands for seeing payloads.

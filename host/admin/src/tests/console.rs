@@ -76,7 +76,8 @@ fn permission_checks_name_existing_operations() {
         let text = fs::read_to_string(console_dir().join(name)).unwrap();
         let sections =
             between(&text, "section(\"/", ')').into_iter().filter_map(|arguments| arguments.split('"').nth(4));
-        for id in sections.chain(between(&text, "operation: \"", '"')).chain(between(&text, "can(\"", '"')) {
+        let checks = ["operation: \"", "can(\"", "may(\""].into_iter().flat_map(|start| between(&text, start, '"'));
+        for id in sections.chain(checks) {
             assert!(operations.contains(id), "{name}: {id}");
             count += 1;
         }

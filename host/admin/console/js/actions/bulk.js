@@ -8,6 +8,7 @@
 
 import { get, post } from "../api.js";
 import { plural } from "../format.js";
+import { ownTenant } from "../session.js";
 import { ACTIVE_STATUSES, ENDED_STATUSES } from "../states.js";
 import { actionButton, shellQuote } from "./common.js";
 import { OUTCOME_FIELD } from "./messages.js";
@@ -23,7 +24,9 @@ export const REPLAY = {
   verb: "replayed",
   kind: "primary",
   noun: "run",
-  states: ENDED_STATUSES,
+  get states() {
+    return ownTenant() ? ["failed"] : ENDED_STATUSES;
+  },
   // The ID of a run that has succeeded would replay its first execution, so that of the latest execution is sent.
   usesExecutions: true,
   submit: (ids) => post("/api/v1/runs/replay", {}, { ids }),

@@ -1,7 +1,8 @@
 // Buttons that pause, close and resume lanes, by setting their gates.
 //
 // A *lane* is the queue of one tenant's messages to one destination. Targets are named as in the CLI:
-// TENANT/DESTINATION, or DESTINATION for all tenants.
+// TENANT/DESTINATION, or DESTINATION for all tenants. Each button takes the `gates` that its page shows, and changes
+// nothing if its own has been set otherwise since.
 
 import { post } from "../api.js";
 import { badge } from "../components.js";
@@ -18,18 +19,33 @@ const describeTarget = ({ tenant, destination }) =>
 /** Formats the `--reason` flag, quoted for a POSIX shell. */
 const reasonFlag = (reason) => (reason ? ` --reason ${shellQuote(reason)}` : "");
 
-/** Unless it is told otherwise, the host opens the gates of all tenants with that of their destination. */
-const keepsTenantGates = ({ tenant }, gate) => gate === "open" && !tenant;
+/**
+ * Returns the gate of `target` itself, unless that is open.
+ * @param {{ tenant?: string | null, destination: string }} target
+ * @param {Schema<"GateStatus">[]} gates
+ */
+const gateOf = ({ tenant, destination }, gates) =>
+  gates.find((gate) => gate.destination === destination && gate.tenant === (tenant || null));
 
-function setCommand(target, gate, reason) {
-  const keepFlag = keepsTenantGates(target, gate) ? " --keep-tenant-gates" : "";
-  return `forebay lane set ${laneName(target)} ${gate}${gate === "open" ? keepFlag : reasonFlag(reason)}`;
+/**
+ * A tenant's token may set only the gates of its own destinations, and none once an operator has set one.
+ * @param {Schema<"GateStatus">[]} gates
+ */
+export const maySetGates = (destination, gates) =>
+  !ownTenant() ||
+  (destination.startsWith(`${ownTenant()}.`) &&
+    !gates.some((gate) => gate.destination === destination && gate.by_operator));
+
+function setCommand(target, gates, gate, reason) {
+  const expected = `--expected-gate ${gateOf(target, gates)?.gate ?? "open"}`;
+  return `forebay lane set ${laneName(target)} ${gate}${gate === "open" ? "" : reasonFlag(reason)} ${expected}`;
 }
 
-async function submitGate({ destination, tenant }, gate, reason) {
+async function submitGate({ destination, tenant }, gates, gate, reason) {
+  const shown = gateOf({ destination, tenant }, gates);
   const result = await post(
     "/api/v1/lanes/gate",
-    { keep_tenant_gates: keepsTenantGates({ tenant }, gate) || undefined },
+    { expected_gate: shown?.gate ?? "open", expected_changed_at: shown?.changed_at },
     { destination, tenant: tenant || undefined, gate, reason: reason?.trim() || undefined },
   );
   return [
@@ -38,24 +54,24 @@ async function submitGate({ destination, tenant }, gate, reason) {
   ];
 }
 
-function setGate(target, gate, text, kind, effect) {
-  // A target without a tenant affects all tenants, which a token that is limited to one may not do.
-  if (ownTenant() && !target.tenant) return null;
+function setGate(target, gates, gate, text, kind, effect) {
+  if (!maySetGates(target.destination, gates)) return null;
   const withReason = gate !== "open";
   return actionButton(`${text}…`, kind, {
     operation: "set_gate",
     title: `${text} ${laneName(target)}`,
     paragraphs: [`Applies to all lanes ${describeTarget(target)}. ${effect}`],
     fields: withReason ? [{ name: "reason", label: "Reason", hint: "Shown with the gate." }] : [],
-    command: ({ reason }) => setCommand(target, gate, reason),
-    run: ({ reason }) => submitGate(target, gate, reason),
+    command: ({ reason }) => setCommand(target, gates, gate, reason),
+    run: ({ reason }) => submitGate(target, gates, gate, reason),
   });
 }
 
 /** Returns the button that pauses a lane. */
-export function pauseLane(target) {
+export function pauseLane(target, gates) {
   return setGate(
     target,
+    gates,
     "paused",
     "Pause",
     "primary",
@@ -64,9 +80,10 @@ export function pauseLane(target) {
 }
 
 /** Returns the button that closes a lane. */
-export function closeLane(target) {
+export function closeLane(target, gates) {
   return setGate(
     target,
+    gates,
     "closed",
     "Close",
     "danger",
@@ -75,13 +92,13 @@ export function closeLane(target) {
 }
 
 /** Returns the button that resumes a lane. */
-export function resumeLane(target, text = "Resume") {
+export function resumeLane(target, gates, text = "Resume") {
   const exception = target.tenant ? "" : ", except for tenants that have a gate of their own";
-  return setGate(target, "open", text, "primary", `Delivery of due messages resumes${exception}.`);
+  return setGate(target, gates, "open", text, "primary", `Delivery of due messages resumes${exception}.`);
 }
 
 /** Returns the button that sets the gate of any destination, for one tenant or for all. */
-export function setAnyGate() {
+export function setAnyGate(gates) {
   const target = (values) => ({
     tenant: values.tenant.trim(),
     destination: values.destination.trim() || "DESTINATION",
@@ -93,7 +110,7 @@ export function setAnyGate() {
       "All hosts apply the gate within a second, and it persists across restarts. In-flight attempts still complete.",
     ],
     fields: [
-      { name: "destination", label: "Destination" },
+      { name: "destination", label: "Destination", required: true, hint: ownTenant() && `Named ${ownTenant()}.NAME.` },
       tenantField("", "Leave empty for all tenants."),
       {
         name: "gate",
@@ -107,8 +124,8 @@ export function setAnyGate() {
       },
       { name: "reason", label: "Reason", hint: "Shown with the gate." },
     ],
-    command: (values) => setCommand(target(values), values.gate, values.reason),
+    command: (values) => setCommand(target(values), gates, values.gate, values.reason),
     run: ({ destination, tenant, gate, reason }) =>
-      submitGate({ destination: destination.trim(), tenant: tenant.trim() }, gate, reason),
+      submitGate({ destination: destination.trim(), tenant: tenant.trim() }, gates, gate, reason),
   });
 }

@@ -5,7 +5,7 @@ import { get, send } from "../api.js";
 import { button, idLink } from "../components.js";
 import { confirm, inspect } from "../dialog.js";
 import { NAME_FIELD, changes } from "../fields.js";
-import { can, isAdmin } from "../session.js";
+import { can, isAdmin, isOperator } from "../session.js";
 import { actionButton, saveIfChanged, shellQuote, stateMessage } from "./common.js";
 
 /** @type {(tenant: Partial<Schema<"Tenant">>) => Input<keyof Schema<"TenantSettings"> | "pack_selection">[]} */
@@ -73,13 +73,9 @@ export function createTenant() {
     label: "Create",
     fields: [NAME_FIELD, ...settings],
     run: async ({ name, ...values }) => {
-      // The same request would change an existing tenant.
-      const page = can("list_tenants") ? await get("/api/v1/tenants", { prefix: name, limit: 1 }) : null;
-      if (page?.items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
-      return stateMessage(
-        `Tenant ${name}`,
-        (await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: name }, settingChanges(settings, values))).state,
-      );
+      const target = { tenant: name, create_only: true };
+      const { state } = await send("PATCH", "/api/v1/tenants/{tenant}", target, settingChanges(settings, values));
+      return stateMessage(`Tenant ${name}`, state);
     },
   });
 }
@@ -214,7 +210,8 @@ export function editPackSettings(tenant, pack) {
 
 /** Returns the buttons that run, pause and change a schedule in a tenant. @param {Schema<"TenantSchedule">} schedule */
 export function scheduleActions(tenant, pack, schedule) {
-  const { name, state, every_seconds } = schedule;
+  const { name, app, state, every_seconds } = schedule;
+  if (!app && !isOperator()) return [];
   const command = `forebay pack schedule ${pack} ${name} --tenant ${tenant}`;
   const change = async (keys) => {
     const changed = await send("PATCH", "/api/v1/packs/{pack}/schedules/{tenant}", { pack, tenant }, { name, ...keys });

@@ -1,5 +1,5 @@
-// Buttons that act on one run or event: start, signal, cancel, skip, replay, prioritize and verify. The button that
-// deletes a record is here too.
+// Buttons that act on one run or event: start, signal, cancel, skip, dismiss, replay, prioritize and verify. The
+// button that deletes a record is here too.
 //
 // A run consists of one or more *executions*, each of which records its *steps*, such as requests, with their results.
 // A *replay* is a new execution that an operator starts. The runs about one object (their *source*) execute one after
@@ -10,7 +10,7 @@ import { badge, executionLink, idLink } from "../components.js";
 import { h } from "../dom.js";
 import { tenantField } from "../fields.js";
 import { parseJson } from "../format.js";
-import { can } from "../session.js";
+import { can, isOperator } from "../session.js";
 import { actionButton, checkApplied, shellQuote, stateMessage } from "./common.js";
 
 const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
@@ -21,7 +21,8 @@ const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Arra
  * @param {Schema<"DeclaredFlow">} flow
  * @param {string[]} tenants The names to suggest.
  */
-export function startRun(pack, { name: flow, scheduled }, tenants) {
+export function startRun(pack, { name: flow, scheduled, offered }, tenants) {
+  if (!offered && !isOperator()) return null;
   // Confirming again after a lost response must not start a second run.
   const idempotencyKey = newIdempotencyKey();
   const inputFields = [
@@ -49,11 +50,11 @@ export function startRun(pack, { name: flow, scheduled }, tenants) {
   });
 }
 
-function parseInput(text) {
+function parseInput(text, noun = "input") {
   try {
     return text?.trim() ? parseJson(text) : undefined;
   } catch (error) {
-    throw new ApiError(0, "invalid", `The input is not valid JSON: ${error.message}`);
+    throw new ApiError(0, "invalid", `The ${noun} is not valid JSON: ${error.message}`);
   }
 }
 
@@ -112,11 +113,25 @@ export function skipRun(item) {
     operation: "skip_run",
     title: `Skip run ${item.id}`,
     paragraphs: [
-      "Applies only if the route blocks its lane behind failed runs. By default, the lane has already moved on.",
       "The run stays failed and its lane is unblocked. This cannot be undone, but the run can still be replayed at the end of the lane.",
     ],
     command: `forebay run skip ${item.id}`,
     run: async () => stateMessage("The run", (await post("/api/v1/runs/{id}/skip", { id: item.id })).status),
+  });
+}
+
+/** Returns the button that gives up a failed run. @param {Schema<"Execution">} item */
+export function dismissRun(item) {
+  return actionButton("Dismiss…", "danger", {
+    operation: "skip_run.dismiss",
+    title: `Dismiss run ${item.id}`,
+    paragraphs: [
+      "The run becomes cancelled, so it no longer counts as failed or blocks other runs. What it has done stays done.",
+      "This cannot be undone, and a replay could then only start over.",
+    ],
+    command: `forebay run skip ${item.id} --dismiss`,
+    run: async () =>
+      stateMessage("The run", (await post("/api/v1/runs/{id}/skip", { id: item.id, dismiss: true })).status),
   });
 }
 
@@ -152,13 +167,13 @@ export function cancelRun(item) {
  * @param {Schema<"Execution">} item
  * @param {Schema<"Wait">[]} waits
  */
-export function sendSignal({ tenant, pack }, waits) {
-  // Confirming again after a lost response must not send a second signal.
-  let idempotencyKey = null;
+export function sendSignal({ id, tenant, pack }, waits) {
+  // Confirming again after a lost response must report the first signal, which has ended the wait.
+  const idempotencyKey = newIdempotencyKey();
   return actionButton("Send signal…", "primary", {
     operation: "send_signal",
     title: "Send a signal",
-    paragraphs: ["If several runs wait for the same name and key, the one that has waited longest receives it."],
+    paragraphs: ["Only this run receives it. If this wait has ended meanwhile, no run does."],
     fields: [
       {
         name: "wait",
@@ -169,17 +184,19 @@ export function sendSignal({ tenant, pack }, waits) {
     ],
     command: ({ wait, body }) =>
       `forebay run signal ${pack} ${waits[wait].target} ${shellQuote(waits[wait].key)} --tenant ${tenant}` +
+      ` --run ${id} --step ${waits[wait].step}` +
       (body ? ` --body ${shellQuote(body)}` : ""),
     run: async ({ wait, body }) => {
-      const { target: name, key } = waits[wait];
-      const signal = { pack, name, key: key ?? "", body: parseJson(body || "null") };
-      idempotencyKey ??= newIdempotencyKey();
+      const { target: name, key, step } = waits[wait];
+      const signal = { pack, name, key: key ?? "", run: id, step, body: parseInput(body, "body") };
       const sent = await post("/api/v1/signals", { tenant }, { ...signal, idempotency_key: idempotencyKey });
-      idempotencyKey = null;
-      return h("p", null, "Sent as ", idLink(sent.event_id), ".");
+      return h("p", null, "Sent as ", idLink(sent.event_id), ". This run has received it.");
     },
   });
 }
+
+/** Returns the number in `3` or `PACK@3`. */
+const generationNumber = (text) => (text ? Number(text.split("@").at(-1)) : undefined);
 
 /** Returns the button that replays a finished run. @param {Schema<"Execution">} item */
 export function replayRun(item) {
@@ -201,6 +218,7 @@ export function replayRun(item) {
         name: "from_step",
         label: "Send again from step",
         type: "number",
+        standsFor: { from_start: 0 },
         hint: `Earlier steps are reused. Leave empty to ${item.status === "failed" ? "reuse all successes" : "start over"}.`,
         when: () => item.step_count > 0 && can("replay_runs.from_step"),
       },
@@ -226,6 +244,7 @@ export function replayRun(item) {
       {
         name: "generation",
         label: "Generation",
+        pattern: `(${item.pack}@)?\\d+`,
         hint: `Leave empty for the active generation. This run used ${item.pack}@${item.generation}.`,
         when: () => can("replay_runs.generation"),
       },
@@ -233,7 +252,7 @@ export function replayRun(item) {
     command: ({ generation, from_step, allow_repeats, same_writes }) =>
       [
         `forebay run replay ${item.id}`,
-        generation && `--generation ${generation}`,
+        generation && `--generation ${generationNumber(generation)}`,
         from_step && `--from-step ${from_step}`,
         allow_repeats && "--allow-repeats",
         same_writes && "--same-writes",
@@ -241,7 +260,7 @@ export function replayRun(item) {
         .filter(Boolean)
         .join(" "),
     run: async ({ generation, from_step, allow_repeats, same_writes }) => {
-      const options = { generation, from_step, allow_repeats, same_writes };
+      const options = { generation: generationNumber(generation), from_step, allow_repeats, same_writes };
       const result = await post("/api/v1/runs/replay", options, { ids: [item.id] });
       wouldRepeat ||= result.skipped[0]?.error.code === "would_repeat";
       if (result.conflicts.length > 0) throw conflictError(result.skipped[0].error.message, result.conflicts[0]);

@@ -45,6 +45,8 @@ const AUDIT_FILTERS = [
   ...TIME_FILTERS,
 ];
 
+const READS_FILTER = { name: "reads", label: "Include reads", options: ["true"], placeholder: "no" };
+
 /** @type {Columns<"AuditEntry">} */
 const AUDIT_COLUMNS = [
   ["Time", ({ at }) => time(at), "fit"],
@@ -58,16 +60,18 @@ const AUDIT_COLUMNS = [
 
 function describe(details) {
   return Object.entries(details)
-    .map(([name, value]) => `${name}: ${value}`)
+    .map(([name, value]) => `${name}: ${value?.constructor === Object ? JSON.stringify(value) : value}`)
     .join(" · ");
 }
 
 /** @param {View} view */
 export async function audit({ path, query, get }) {
-  const page = await fetchPage(get, "/api/v1/audit", filterOf(query, AUDIT_FILTERS));
+  // An operation that is asked for by name may be a read.
+  const changesOnly = !query.get("reads") && !query.get("operation");
+  const page = await fetchPage(get, "/api/v1/audit", { ...filterOf(query, AUDIT_FILTERS), changes_only: changesOnly });
   return [
     heading("Audit log", { description: "Changes made through the API, the CLI and this console, newest first." }),
-    filters(path, query, AUDIT_FILTERS),
+    filters(path, query, [...AUDIT_FILTERS, READS_FILTER]),
     table("Audit log", AUDIT_COLUMNS, page.items, ({ id }) => id, emptyText("entries", query, page, "")),
     pager(path, query, page.next),
   ];

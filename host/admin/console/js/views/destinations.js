@@ -11,7 +11,7 @@ import {
   removeDestination,
   unbindDestination,
 } from "../actions/destinations.js";
-import { pauseLane, resumeLane } from "../actions/lanes.js";
+import { maySetGates, pauseLane, resumeLane } from "../actions/lanes.js";
 import {
   badge,
   clip,
@@ -86,9 +86,10 @@ export async function destination({ id, path, query, get }) {
       description: item.settings?.url,
       actions: [
         applyToAll(REDRIVE, { destination: id, state: "failed" }),
-        gate ? resumeLane(gate) : pauseLane(target),
+        gate ? resumeLane(gate, lanes.gates) : pauseLane(target, lanes.gates),
         // Only a destination that was set through the API can be changed here, unlike one in the configuration file.
-        ...(item.origin === "set" ? [editDestination(item), removeDestination(item)] : []),
+        item.origin === "set" && editDestination(item),
+        item.origin === "set" && maySetGates(id, lanes.gates) && removeDestination(item),
       ],
     }),
     item.error ? notice("bad", item.error) : null,

@@ -22,6 +22,7 @@ import {
 } from "../components.js";
 import { h } from "../dom.js";
 import { generation } from "../format.js";
+import { rightsTo } from "../session.js";
 import { executionActions, sourceLink } from "./execution.js";
 import { messageTable } from "./messages.js";
 
@@ -54,7 +55,7 @@ export async function event({ id, get }) {
       actions: [
         ["queued", "retrying", "running"].includes(runs.at(-1)?.status ?? "") ? runEvent(detail) : null,
         runs.some((item) => ["succeeded", "ignored"].includes(item.status)) ? verifyEvent(detail) : null,
-        ...(last ? executionActions(last) : []),
+        ...(last ? executionActions(last, await rightsTo(get, { run: last.id })) : []),
       ],
     }),
     detail.runs.length > 0

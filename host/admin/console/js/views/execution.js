@@ -3,7 +3,7 @@
 // run.js shows this below the summary of a run. A run has more than one execution if its flow has continued afresh, or
 // an operator has replayed it.
 
-import { cancelRun, replayRun, sendSignal, skipRun } from "../actions/work.js";
+import { cancelRun, dismissRun, replayRun, sendSignal, skipRun } from "../actions/work.js";
 import { orElse, withQuery } from "../api.js";
 import {
   badge,
@@ -124,14 +124,24 @@ async function inputSection(get, { action, event_id: eventId }) {
   return panel("Input", [origin], body(source.body, source.content_type));
 }
 
-/** Returns the buttons that apply to an execution in its current status. @param {Schema<"Execution">} item */
-export function executionActions(item) {
+/**
+ * Returns the buttons that apply to an execution in its current status.
+ * @param {Schema<"Execution">} item
+ * @param {(operation: string) => boolean} may The token's rights to it.
+ */
+export function executionActions(item, may) {
   // A signal ends a wait of the flow. Only a request to a callback URL may send the one named `CALLBACK`.
   const signals = item.waiting_for.filter(({ kind, target }) => kind === "wait" && target !== CALLBACK);
-  if (!ENDED_STATUSES.includes(item.status))
-    return [signals.length ? sendSignal(item, signals) : null, cancelRun(item)];
-  // A failed run can block the later runs about the same object. Skipping it lets them go on.
-  return [item.replayed_at ? null : replayRun(item), item.status === "failed" ? skipRun(item) : null];
+  if (!ENDED_STATUSES.includes(item.status)) {
+    const canSignal = signals.length > 0 && may("send_signal");
+    return [canSignal && sendSignal(item, signals), may("cancel_run") && cancelRun(item)];
+  }
+  if (item.replayed_at) return [];
+  return [
+    may("replay_runs") && replayRun(item),
+    may("skip_run") && skipRun(item),
+    item.status === "failed" && dismissRun(item),
+  ];
 }
 
 /** @param {Schema<"Execution">} item */

@@ -47,7 +47,7 @@ export async function lanePanels({ path, query, get }) {
     gates.length ? section("Paused and closed gates", gateTable(gates)) : null,
     panel(
       "Lanes",
-      [shown.length < items.length && showAll, setAnyGate()],
+      [shown.length < items.length && showAll, setAnyGate(gates)],
       hint("A lane queues one tenant's messages to one destination. Only lanes on this host's shards are listed."),
       filters(path, query, FILTERS),
       remoteShards.length
@@ -67,7 +67,7 @@ function gateTable(gates) {
     ["Gate", (gate) => badge(gate.gate), "fit"],
     ["Reason", (gate) => gate.reason, "wide"],
     ["Since", (gate) => time(gate.changed_at), "fit"],
-    rowActions((gate) => [resumeLane(gate)]),
+    rowActions((gate) => [resumeLane(gate, gates)]),
   ];
   return table("Paused and closed gates", columns, gates, (gate) => `${gate.tenant ?? ""}/${gate.destination}`, "");
 }
@@ -81,12 +81,13 @@ function laneTable(rows, gates, isFiltered) {
   const resume = (lane) => {
     const gateOf = (tenant) => gates.find((gate) => gate.destination === lane.destination && gate.tenant === tenant);
     const shared = gateOf(null);
-    return shared && !gateOf(lane.tenant) ? resumeLane(shared, "Resume destination") : resumeLane(target(lane));
+    if (shared && !gateOf(lane.tenant)) return resumeLane(shared, gates, "Resume destination");
+    return resumeLane(target(lane), gates);
   };
   /** @param {Schema<"LaneView">} lane */
   const actions = (lane) => [
-    lane.gate === "open" ? pauseLane(target(lane)) : resume(lane),
-    lane.gate === "closed" ? null : closeLane(target(lane)),
+    lane.gate === "open" ? pauseLane(target(lane), gates) : resume(lane),
+    lane.gate === "closed" ? null : closeLane(target(lane), gates),
     applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "failed" }),
   ];
   /** @param {Schema<"LaneView">} lane */

@@ -1,6 +1,7 @@
 // The page of a message, an outgoing request that the host queues and delivers: its status, history, headers and body.
 
 import { cancelMessage, redriveMessage, rescheduleMessage, resolveMessage } from "../actions/messages.js";
+import { pointToButtons } from "../advice.js";
 import {
   badge,
   body,
@@ -16,6 +17,7 @@ import {
 } from "../components.js";
 import { h } from "../dom.js";
 import { generation, plural } from "../format.js";
+import { rightsTo } from "../session.js";
 import { stateTone } from "../states.js";
 
 /** @param {View} view */
@@ -26,18 +28,21 @@ export async function message({ id, get }) {
   // An attempt is uncertain if the receiver may or may not have processed it. An operator can *resolve* the message by
   // saying which, even while it waits for a retry. To *redrive* a failed message is to send it again.
   const isUnresolved = detail.uncertain_attempts > 0 && (isPending || detail.state === "uncertain");
+  const may = await rightsTo(get, { message: id });
+  const isMovable = isPending && detail.kind !== "timer";
+  const buttons = {
+    resolve: (isUnresolved || detail.state === "uncertain") && may("resolve_message") && resolveMessage(detail),
+    reschedule: isMovable && may("reschedule_message") && rescheduleMessage(detail),
+    cancel: isMovable && may("cancel_message") && cancelMessage(detail),
+    redrive: detail.state === "failed" && may("redrive_messages") && redriveMessage(detail),
+  };
   return [
     heading(`Message ${detail.type ?? ""}`, {
       state: badge(detail.state),
       description: copyable(detail.id),
-      actions: [
-        isUnresolved || detail.state === "uncertain" ? resolveMessage(detail) : null,
-        isPending && detail.kind !== "timer" ? rescheduleMessage(detail) : null,
-        isPending && detail.kind !== "timer" ? cancelMessage(detail) : null,
-        detail.state === "failed" ? redriveMessage(detail) : null,
-      ],
+      actions: Object.values(buttons),
     }),
-    diagnosis && statusSection(diagnosis),
+    diagnosis && statusSection({ ...diagnosis, advice: diagnosis.advice && pointToButtons(diagnosis.advice, buttons) }),
     section("History", timeline(detail)),
     section(
       "Message",

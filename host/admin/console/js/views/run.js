@@ -13,6 +13,7 @@ import {
   copyable,
   heading,
   hint,
+  idLink,
   link,
   notice,
   panel,
@@ -23,7 +24,7 @@ import {
 } from "../components.js";
 import { h } from "../dom.js";
 import { elapsed, relative } from "../format.js";
-import { can } from "../session.js";
+import { can, rightsTo } from "../session.js";
 import { ENDED_STATUSES } from "../states.js";
 import { executionActions, executionSections, fetchExecution } from "./execution.js";
 import { progressEntries } from "./runs.js";
@@ -37,14 +38,16 @@ export async function run(view) {
   const executionId = query.get("execution") ?? (id === item.id ? item.execution_id : id);
   const execution = can("show_execution") ? await fetchExecution(view, executionId) : null;
   const latest = execution?.id === item.execution_id ? execution : null;
+  const may = await rightsTo(get, { run: item.execution_id });
+  const canCancel = !ENDED_STATUSES.includes(item.status) && may("cancel_run");
   const outcome = [errorSection(item), resultSection(item), progressSection(item)].filter(Boolean);
   return [
     heading(`Run ${item.flow}`, {
       state: badge(item.status),
       description: [summary(item), copyable(item.id)],
-      actions: latest ? executionActions(latest) : [!ENDED_STATUSES.includes(item.status) && cancelRun(item)],
+      actions: latest ? executionActions(latest, may) : [canCancel && cancelRun(item)],
     }),
-    item.waiting && waitNotice(item, item.waiting, latest),
+    item.waiting && waitNotice(item, item.waiting, latest, may),
     // A cancelled flow may first compensate, which is to undo the effects of its earlier steps.
     item.status === "cancelling" &&
       notice("warn", "The run has been cancelled. It ends once its flow has compensated."),
@@ -72,9 +75,10 @@ function summary({ tenant, connection, pack, flow, created_at: createdAt, finish
  * Renders why a run waits, until when, and what can be done about it.
  * @param {Schema<"Run">} item
  * @param {Schema<"Waiting">} waiting
- * @param {Schema<"Execution"> | null} latest
+ * @param {Schema<"ExecutionDetail"> | null} latest
+ * @param {(operation: string) => boolean} may
  */
-function waitNotice(item, waiting, latest) {
+function waitNotice(item, waiting, latest, may) {
   const { tenant } = item;
   const { reason, target, until, held = [] } = waiting;
   const { text, event, tone } = describeWait(waiting);
@@ -86,7 +90,8 @@ function waitNotice(item, waiting, latest) {
     h("p", null, h("strong", null, text), key && target !== CALLBACK ? [" with the key ", h("code", null, key)] : null),
     reason === "connection_rejected" && h("p", null, "Ask the customer to reconnect, so that the run can go on."),
     reason === "connection_missing" && h("p", null, "Ask the customer to connect, so that the run can go on."),
-    held.map((step) => heldLine(item, step)),
+    latest?.queued_behind && h("p", null, "The first in its queue is ", idLink(latest.queued_behind), "."),
+    held.map((step) => heldLine(step, may("resolve_run") && resolveStep(item, step))),
     until && h("p", null, event[0].toUpperCase(), event.slice(1), ": ", time(until)),
   ];
   const label = reason === "connection_rejected" ? "Reconnect" : "Connect";
@@ -96,12 +101,11 @@ function waitNotice(item, waiting, latest) {
 
 /**
  * Renders a request that may have been carried out, with the button that resolves it.
- * @param {Schema<"Run">} item
  * @param {Schema<"HeldStep">} held
  */
-function heldLine(item, held) {
+function heldLine(held, resolveButton) {
   const request = [held.method, held.destination, held.path].filter(Boolean).join(" ");
-  return h("p", null, h("code", null, request), " may have been carried out. ", resolveStep(item, held));
+  return h("p", null, h("code", null, request), " may have been carried out. ", resolveButton);
 }
 
 /** @param {Schema<"Run">} item */

@@ -5,11 +5,33 @@
 import { CANCEL_RUNS, REPLAY, RESOLVE_RUNS, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, heading, idLink, table, tenantLink, time } from "../components.js";
 import { h } from "../dom.js";
-import { count, elapsed } from "../format.js";
+import { elapsed } from "../format.js";
 import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
 import { can, ownTenant } from "../session.js";
 import { RUN_STATUSES, stateLabel } from "../states.js";
 import { waitLines } from "./waiting.js";
+
+/** @type {Schema<"FailureClass">[]} */
+const FAILURE_CLASSES = [
+  "account_changed",
+  "bad_output",
+  "deadline",
+  "exception",
+  "flow_limit",
+  "host",
+  "host_crash",
+  "invalid_input",
+  "memory",
+  "non_deterministic",
+  "out_of_fuel",
+  "panic",
+  "read_failed",
+  "read_rejected",
+  "rejected",
+  "repeated_write",
+  "retry",
+  "trap",
+];
 
 /** @type {Filters<"/api/v1/runs">} */
 const FILTERS = [
@@ -24,7 +46,7 @@ const FILTERS = [
   { name: "source_key", label: "Source key", more: true },
   { name: "waiting_for", label: "Waits for key", more: true },
   { name: "parent", label: "Parent", placeholder: "run_…", more: true },
-  { name: "failure", label: "Failure", placeholder: "exception, rejected, …", more: true },
+  { name: "failure", label: "Failure", options: FAILURE_CLASSES, more: true },
   ...TIME_FILTERS,
   { name: "active_since", label: "Active since (UTC)", type: "datetime-local", more: true },
 ];
@@ -104,10 +126,8 @@ function progressText(progress) {
 export function progressEntries(progress) {
   // A progress is any JSON value that the flow has reported about itself.
   if (Object.getPrototypeOf(progress) !== Object.prototype) return null;
-  const format = (value) => {
-    if (Number.isInteger(value)) return count(value);
-    return typeof value === "string" ? value : JSON.stringify(value);
-  };
+  // A number may be a year or an ID, so it gets no separators.
+  const format = (value) => (typeof value === "string" ? value : JSON.stringify(value));
   return Object.entries(progress).flatMap(([name, value]) => (value === null ? [] : [[name, format(value)]]));
 }
 
