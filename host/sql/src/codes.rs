@@ -230,11 +230,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "(CASE WHEN step.number >= 256 OR step.retries > 0 THEN \
             (SELECT epoch FROM work_item WHERE work_item.id = step.work_item_id) END)",
     ),
-    // The status of a row of `step` that a replay goes by. For a request, `answer_status` is `StepResponse::counts_as`.
-    (
-        "step_status",
-        "(CASE WHEN step.kind = {step_request} THEN coalesce(step.answer_status, step.status) ELSE step.status END)",
-    ),
+    // The status of a row of `step` that a replay goes by. See `StepResponse::counts_as`.
+    ("step_status", "coalesce(step.counts_as, step.status)"),
     // Whether a row of `step` is a write that has, or may have, taken effect, so that a replay must not repeat it
     // unasked. A response that was `too_large` still shows that the request arrived. A step that starts or calls a
     // child run has taken effect even if the child has failed, unless the host has refused the step. The texts are
@@ -248,11 +245,7 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
     ),
     // The size of the body of a `step`. See `store::flows::request_parts`.
-    (
-        "request_bytes",
-        "(CASE WHEN kind = {step_request} AND answer_status IS NOT NULL THEN answer_status \
-            ELSE length(request_body) END)",
-    ),
+    ("request_bytes", "coalesce(parts_bytes, length(request_body))"),
     // The start of the first failed attempt of a `message` that is being retried. See `NOT_RETRIED`.
     ("retried_since", "(CASE WHEN failing_since < {held_from} THEN failing_since END)"),
     // Whether a row of `work_item` is a child for which its parent still waits.

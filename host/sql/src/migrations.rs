@@ -70,6 +70,14 @@ pub const MIGRATIONS: &[Migration] = &[
         mysql: include_str!("../../../migrations/mysql/0003_continuations.sql"),
         postgres: include_str!("../../../migrations/postgres/0003_continuations.sql"),
     },
+    Migration {
+        version: 4,
+        description: "step details",
+        compatible_from: 2,
+        sqlite: include_str!("../../../migrations/sqlite/0004_step_details.sql"),
+        mysql: include_str!("../../../migrations/mysql/0004_step_details.sql"),
+        postgres: include_str!("../../../migrations/postgres/0004_step_details.sql"),
+    },
 ];
 
 /// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.

@@ -41,11 +41,13 @@ const COPY: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, received_at, elapsed_ms,
         digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct)
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct,
+        counts_as, parts_bytes)
     SELECT :child, number, 0, 1, started_after, completion, received_at, elapsed_ms,
         digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct,
+        counts_as, parts_bytes
     FROM step AS parent WHERE parent.work_item_id = :parent AND parent.number >= :start AND parent.number < :end";
 
 /// A replay that starts with the steps of its locked parent.

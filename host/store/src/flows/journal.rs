@@ -55,7 +55,7 @@ const STEPS: &str = "
         kind, is_shielded, started_at, sent_at, target,
         method, path, delay_ms, due_at, answer_status, content_type, request_headers, request_body, report_uncertain,
         request_options, finished_at, error_kind, error, status, blob_id, blob_bytes, redirected_to, response_headers,
-        response_body
+        response_body, counts_as, parts_bytes
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
 /// Leaves out the responses above `:bytes_max`, which bounds the size of a page. The executor reads those when the flow
@@ -64,7 +64,7 @@ const STEPS: &str = "
 pub(crate) const ENTRIES: &str = "
     SELECT work_item_id, number, completion, received_at, elapsed_ms, message_id, idempotency_key, kind, is_write,
         is_shielded, inherited, digest, finished_at, sent_at, outcome_bytes, error_kind, error, status, blob_id, blob_bytes,
-        redirected_to, answer_status, signal_event.expire_at AS signal_expire_at, signal_event.ordinal AS signal_ordinal,
+        redirected_to, counts_as, signal_event.expire_at AS signal_expire_at, signal_event.ordinal AS signal_ordinal,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
     FROM step LEFT JOIN signal_event ON signal_event.event_id = step.signal_id
@@ -125,7 +125,8 @@ const INSERT_STEP: &str = "
         digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
         status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, admitted_epoch,
-        expire_at, response_max, blob_max, turn_age_ms, call_options, traceparent, call_connection)
+        expire_at, response_max, blob_max, turn_age_ms, call_options, traceparent, call_connection, counts_as,
+        parts_bytes)
     VALUES {batch}";
 
 /// Stores a step's outcome, and clears the columns of a direct attempt. The condition on `message_id` ignores a late
@@ -137,8 +138,7 @@ pub(crate) const RECORD: &str = "
         error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
         response_headers = :response_headers, response_body = :response_body, shard = NULL, admitted_epoch = NULL,
         expire_at = NULL, response_max = NULL, blob_max = NULL, turn_age_ms = NULL, call_options = NULL,
-        traceparent = NULL, call_connection = NULL, changed_epoch = {changed_epoch},
-        answer_status = coalesce(:counts_as, step.answer_status)
+        traceparent = NULL, call_connection = NULL, changed_epoch = {changed_epoch}, counts_as = :counts_as
     FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
@@ -316,7 +316,7 @@ pub(super) async fn read_steps(
     numbers: Range<u32>,
 ) -> Result<Vec<Step>, SqlError> {
     let rows = connection.query(query!(STEPS, id, start = numbers.start, end = numbers.end)).await?;
-    let rows: Vec<(Step, Option<u32>)> = rows.all(|row| Ok((row.read()?, row.get("answer_status")?)))?;
+    let rows: Vec<(Step, Option<u32>)> = rows.all(|row| Ok((row.read()?, row.get("parts_bytes")?)))?;
     let mut steps = Vec::with_capacity(rows.len());
     for (mut step, length) in rows {
         if let (Operation::Request(request), Some(length)) = (&mut step.operation, length) {
@@ -480,8 +480,7 @@ fn insert_step(
     let operation = &step.operation;
     let request = step.operation.request();
     let due_at = if let Some(Due::At(at)) = operation.due() { Some(at) } else { None };
-    let answer_status =
-        if let Operation::Respond(response) = operation { Some(u64::from(response.status)) } else { parts_bytes };
+    let answer_status = if let Operation::Respond(response) = operation { Some(response.status) } else { None };
     // A child stores the connection that it names as a request does.
     let mut child_options = RequestOptions::default();
     if let (None, Some(selector)) = (request, operation.connection()) {
@@ -514,7 +513,9 @@ fn insert_step(
         delay_ms =
             operation.due().and_then(Due::delay).map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
         due_at,
-        answer_status = answer_status.or(outcome.counts_as),
+        answer_status,
+        counts_as = outcome.counts_as,
+        parts_bytes,
         content_type = request.map_or("", |request| &request.content_type),
         request_headers = operation.headers(),
         request_body = if parts_bytes.is_some() { b"".as_slice() } else { operation.body() },
@@ -624,7 +625,6 @@ struct OutcomeColumns {
     error_kind: Option<&'static str>,
     error: Option<String>,
     status: Option<u16>,
-    /// Stored in `answer_status`, for which a request has no other use.
     counts_as: Option<u16>,
     blob: Option<Blob>,
     redirected_to: Option<String>,
@@ -673,12 +673,8 @@ from_row!(|row| StepResponse {
     body: row.get("response_body")?,
     blob: decode_blob(row)?,
     redirected_to,
-    counts_as: decode_counts_as(row)?,
+    counts_as,
 });
-
-fn decode_counts_as(row: &Row) -> Result<Option<u16>, SqlError> {
-    if row.get::<StepKind>("kind")? == StepKind::Request { row.get("answer_status") } else { Ok(None) }
-}
 
 pub(super) fn decode_blob(row: &Row) -> Result<Option<Blob>, SqlError> {
     let Some(id) = row.get("blob_id")? else { return Ok(None) };
@@ -775,6 +771,6 @@ fn decode_finished(row: &Row) -> Result<Option<Finished>, SqlError> {
     let signal = arrived_at.zip(row.get("signal_ordinal")?);
     let sent_at = row.get("sent_at")?;
     let status = row.get("status")?;
-    let counts_as = decode_counts_as(row)?;
+    let counts_as = row.get("counts_as")?;
     Ok(Some(Finished { at, sent_at, signal, status, counts_as, bytes: row.get("outcome_bytes")?, outcome }))
 }

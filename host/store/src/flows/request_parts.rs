@@ -1,8 +1,8 @@
 //! The bodies of requests that are [too large for their step's row](forebay_core::model::journal::fits_row).
 //!
-//! Such a row has an empty `request_body`, and the body's size in `answer_status`, which a request does not otherwise
-//! use. SQL gets the size of any step's body from `{request_bytes}`. The body is stored in parts of 1 MiB in
-//! `component_chunk`, like a [blob](crate::catalog::blobs), under a `digest` that begins with the WorkItem's ID.
+//! Such a row has an empty `request_body`, and the body's size in `parts_bytes`. SQL gets the size of any step's body
+//! from `{request_bytes}`. The body is stored in parts of 1 MiB in `component_chunk`, like a
+//! [blob](crate::catalog::blobs), under a `digest` that begins with the WorkItem's ID.
 //!
 //! Whoever inserts, copies or deletes the row of such a step does the same to its parts, in the same transaction.
 
