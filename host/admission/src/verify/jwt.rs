@@ -12,7 +12,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::JwtScheme;
 use forebay_platform::secrets::Secret;
 use http::HeaderMap;
-use jsonwebtoken::crypto::{CryptoProvider, JwkUtils, JwtVerifier};
+use jsonwebtoken::crypto::{CryptoProvider, KeyUtils, JwtVerifier};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::signature::{self, Verifier};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation};
@@ -76,7 +76,7 @@ fn install_provider() {
     static PROVIDER: CryptoProvider = CryptoProvider {
         signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
         verifier_factory: |_, key| Ok(Box::new(RingVerifier(key.clone()))),
-        jwk_utils: JwkUtils::new_unimplemented(),
+        key_utils: KeyUtils::new_unimplemented(),
     };
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| PROVIDER.install_default().expect("nothing else installs a provider"));
