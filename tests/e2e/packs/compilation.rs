@@ -65,18 +65,12 @@ fn doubling_instances() -> String {
     format!("(component $c0) {} (instance (instantiate $c40))", String::from_iter((0..40).map(level)))
 }
 
-/// Defines a type with 2^17 leaves, and many components that compare it with an equal type. The validator limits how
-/// often one component may do that.
+/// Defines a type with 2^17 leaves, and many components that alias it. The validator walks the type for each alias,
+/// and limits that work only within one component.
 fn expensive_types() -> String {
-    let types = |name: &str| {
-        let double = |n: usize| format!("(type ${name}{} (tuple ${name}{n} ${name}{n}))", n + 1);
-        format!("(type ${name}0 (tuple u8)) {}", String::from_iter((0..17).map(double)))
-    };
-    let compare = r#"(instance (instantiate $takes (with "t" (type $b17))))"#.repeat(2);
-    let user = format!(
-        r#"(component (alias outer $root $takes (component $takes)) (alias outer $root $b17 (type $b17)) {compare})"#
-    );
-    format!(r#"{} (component $takes {} (import "t" (type (eq $a17)))) {}"#, types("b"), types("a"), user.repeat(250))
+    let double = |n: usize| format!("(type $t{} (tuple $t{n} $t{n}))", n + 1);
+    let user = format!("(component {})", "(alias outer $root $t17 (type))".repeat(2));
+    format!("(type $t0 (tuple u8)) {} {}", String::from_iter((0..17).map(double)), user.repeat(250))
 }
 
 /// Defines modules whose two bytes of data are far apart, so that their memory images are large.
@@ -137,7 +131,7 @@ async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()
         ("deep nesting", pack_with_functions(1, &nested_loops(250_000))?, "raise the host's `compiler."),
         ("many locals", pack_with_functions(90_000, &[1, 0xcf, 0x86, 0x03, 0x7f])?, "raise the host's `compiler."),
         ("instances", pack(&doubling_instances())?, "raise the host's `compiler."),
-        ("types", pack(&expensive_types())?, "effective type size exceeds"),
+        ("types", pack(&expensive_types())?, "more than 1 s of CPU time"),
         ("sparse data", pack(&sparse_data())?, "more than 96 MiB of memory"),
     ] {
         let request = ::http::Request::post("/api/v1/packs").header("host", "localhost");
