@@ -495,18 +495,24 @@ async fn finish(files: &Files, product: Option<Product>, ledger: Option<Product>
         programs::run(&mut offline(&site, &["migrate"])).await?;
     }
     let site = site.start().await?;
-    let recording = serde_json::from_slice(&files[RECORDING])?;
+    let recording: Value = serde_json::from_slice(&files[RECORDING])?;
     let finished = async {
         check_kept(&site, &recording).await?;
         release_work(&site, &recording).await?;
+        // In format 1, the accounts `a` and `b` have shared their business keys, and so they still do.
+        let (writes, entries): (_, &[_]) = if recording["format"].is_null() {
+            (expected::WRITES_WITH_SPENT_KEY, &["first", "second", "unconfirmed"])
+        } else {
+            (expected::WRITES_FINISHED, &["first", "first", "second", "unconfirmed"])
+        };
         let mut unconfirmed = expected::WRITES_UNFINISHED;
         if ledger.is_some() {
             set_gate(&site, "ledger", "open").await?;
-            unconfirmed = expected::WRITES_FINISHED;
+            unconfirmed = writes;
         }
         check_end(&site, &recording, &format!("{}{unconfirmed}", expected::EXECUTIONS)).await?;
         if let Some(ledger) = &ledger {
-            ensure!(ledger.entries()? == ["first", "second", "unconfirmed"], "{:?}", ledger.entries());
+            ensure!(ledger.entries()? == entries, "{:?}", ledger.entries());
         }
         Ok(())
     };

@@ -89,8 +89,11 @@ demo issue-sync-rust round succeeded
 demo issue-sync-rust round saved 3, deleted 2, skipped 0
 "#;
 
-/// The run whose first write was committed, but not confirmed, at the kill. Its second has a spent key.
-pub(super) const WRITES_FINISHED: &str = r#"acme unconfirmed ["200 {\"rows\":[],\"count\":1}","200 {\"rows\":[],\"count\":1,\"duplicates\":[0]}","200 {\"rows\":[],\"count\":1}"]"#;
+/// The run whose first write was committed, but not confirmed, at the kill.
+pub(super) const WRITES_FINISHED: &str = r#"acme unconfirmed ["200 {\"rows\":[],\"count\":1}","200 {\"rows\":[],\"count\":1}","200 {\"rows\":[],\"count\":1}"]"#;
+
+/// The same run, if the key of its second write has been spent.
+pub(super) const WRITES_WITH_SPENT_KEY: &str = r#"acme unconfirmed ["200 {\"rows\":[],\"count\":1}","200 {\"rows\":[],\"count\":1,\"duplicates\":[0]}","200 {\"rows\":[],\"count\":1}"]"#;
 
 /// The same run, if its destination has no server.
 pub(super) const WRITES_UNFINISHED: &str = "acme unconfirmed retrying";
