@@ -232,7 +232,7 @@ impl Harness {
     /// Stores a signal.
     pub async fn signal(&self, address: SignalAddress) {
         let webhook = self.fixture.webhook(vec![self.fixture.event("signal", Some(&address.key), "null")]);
-        let webhook = Webhook { generation: self.generation, kind: WebhookKind::Signal(address.name), ..webhook };
+        let webhook = Webhook { generation: self.generation, kind: WebhookKind::Signal(address.name, None), ..webhook };
         self.store.work().enqueue(webhook).await.unwrap();
     }
 

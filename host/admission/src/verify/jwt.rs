@@ -12,7 +12,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::JwtScheme;
 use forebay_platform::secrets::Secret;
 use http::HeaderMap;
-use jsonwebtoken::crypto::{CryptoProvider, KeyUtils, JwtVerifier};
+use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::signature::{self, Verifier};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation};
