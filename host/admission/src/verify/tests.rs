@@ -506,7 +506,7 @@ fn signed_digest_depends_on_the_app_and_the_body() {
     for verification in [preset_verification("github"), token_verification("x-token")] {
         assert_parts_matter(|[app, body]| {
             let case = Case::new(verification.clone(), &[], body, "secret");
-            signed_digest(&app.parse().unwrap(), &verification, case.request(), case.now).unwrap()
+            signed_digest(app, &verification, case.request(), case.now).unwrap()
         });
     }
 }

@@ -84,7 +84,7 @@ fn signed_digest_ignores_the_spelling_of_the_query() {
     let [escaped, with_plus, other] = ["to=a%20b", "to=a+b", "to=a%2Bb"].map(|query| {
         let uri = format!("https://www.example.com/sms?{query}");
         let request = SignedRequest { uri: &uri, ..twilio.request() };
-        signed_digest(&"crm".parse().unwrap(), &twilio.verification, request, twilio.now).unwrap()
+        signed_digest("crm", &twilio.verification, request, twilio.now).unwrap()
     });
     assert_eq!(escaped, with_plus);
     assert_ne!(escaped, other);
