@@ -391,7 +391,8 @@ async fn remove(
         // A later destination must not inherit the gates, and a tenant must not be able to accumulate them.
         let destination = name.clone();
         if let tenant @ Some(_) = caller.tenant {
-            let (origin, now) = (GateOrigin::Tenant, deps.env.now());
+            let origin = GateOrigin::Tenant;
+            let now = deps.env.now();
             let change = GateChange { destination, tenant, gate: Gate::Open, reason: None, origin, now };
             deps.store.destinations().set_gate(change).await?;
         } else {

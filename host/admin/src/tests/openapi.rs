@@ -73,7 +73,11 @@ async fn documented_parameters_are_accepted_and_bounded() {
     let server = TestServer::start().await;
     let document = openapi();
     for (method, path, operation) in documented_operations() {
-        let body = if matches!(method.as_str(), "PUT" | "PATCH") { "{}" } else { "" };
+        let body = match (method.as_str(), path.as_str()) {
+            (_, "/api/v1/lanes/gate") => r#"{"destination": "crm", "gate": "open"}"#,
+            ("PUT" | "PATCH", _) => "{}",
+            _ => "",
+        };
         // Returns the URL with this parameter and all other required ones.
         let url = |name: &str, value: &str| {
             let parameters = operation["parameters"].as_array().into_iter().flatten();
@@ -99,7 +103,7 @@ async fn documented_parameters_are_accepted_and_bounded() {
                 let expected = match (method.as_str(), path.as_str()) {
                     (_, "/api/v1/record" | "/api/v1/records") => 404,
                     (_, "/api/v1/tenants" | "/api/v1/connections") => 503,
-                    ("GET", _) => 200,
+                    ("GET", _) | (_, "/api/v1/lanes/gate") => 200,
                     _ => 503,
                 };
                 assert_eq!(

@@ -237,6 +237,9 @@ async fn link_connects_a_tenant_across_hosts() {
     assert_eq!(world.last_form()["redirect_uri"], format!("{PUBLIC_URL}/connect/crm/callback"));
     assert_eq!(world.request("new").await, "https://eu.crm.example/v3 Bearer a1");
     assert_eq!([world.owner("7").await, world.owner("8").await], ["new", ""]);
+    // The link stays for a while, to repeat its result.
+    world.fixture.clock.advance(CONSENT_TIMEOUT);
+    world.hosts[1].credentials.remove_expired_links().await;
     assert!(world.hosts[1].resources.list(LINK_KIND).is_empty());
 }
 
@@ -731,7 +734,7 @@ async fn account_has_one_tenant_until_it_is_released() {
 
     let file = world.fixture.directory.path().join(ENCRYPTION_KEY_FILE);
     std::fs::write(&file, format!("{}\n{}", "n".repeat(32), std::fs::read_to_string(&file).unwrap())).unwrap();
-    assert_eq!(world.hosts[1].rekey().await.unwrap().rekeyed, 2);
+    assert_eq!(world.hosts[1].rekey().await.unwrap().rekeyed, 3, "the app, the connection and its link");
     assert_eq!(world.owner("1").await, winner);
     let import = json!({"type": "connection", "refresh_token": "r", "account": "1"});
     assert!(matches!(world.put(loser, import.clone(), OPERATOR).await, Err(TenantError::Taken)));

@@ -102,7 +102,9 @@ impl Credentials {
             _ if !link.is_form() && is_post => Err(LinkError::NotNavigation),
             _ => {
                 // The attempt goes on if the browser disconnects, as it does at the second click.
-                let (this, visit, link) = (Arc::clone(self), visit.clone(), link.clone());
+                let this = Arc::clone(self);
+                let visit = visit.clone();
+                let link = link.clone();
                 let task = self.tasks.track_future(async move {
                     if link.is_form() { this.submit_form(&link, &visit).await } else { this.redeem_code(&visit).await }
                 });
@@ -152,7 +154,8 @@ impl Credentials {
             let link = &mut links[index];
             match result {
                 Ok(Linked { stored, .. }) => {
-                    let (name, id) = (stored.credential.connection.clone(), stored.connection.clone());
+                    let name = stored.credential.connection.clone();
+                    let id = stored.connection.clone();
                     link.stage = Stage::Connected { pending, cookie, name, id };
                     link.expires_at = (self.env.now() + RESULT_LIFETIME).as_millis();
                 }
