@@ -460,7 +460,7 @@ export interface components {
             body?: unknown;
             /** The name or ID of the connection that it comes from. It then reaches no run of another account at that app. */
             connection?: string | null;
-            /** Makes retries safe: for each tenant, connection, pack and name, only the first use of a key sends a signal. */
+            /** Makes retries safe: for each tenant, connection, pack, name and `run`, only a key's first use sends a signal. */
             idempotency_key?: string | null;
             /** What it is about, such as the ID of an expense. At most 512 bytes, and empty by default. */
             key?: string;
@@ -468,6 +468,13 @@ export interface components {
             name: components["schemas"]["SignalName"];
             /** The pack whose runs can receive the signal. */
             pack: components["schemas"]["PackName"];
+            /** The only run that may receive it. Unless that is waiting for it, the request fails with `conflict`, and no run ever receives it. */
+            run?: components["schemas"]["RunId"] | null;
+            /**
+             * Format: uint32
+             * The number of the only wait that it may end. `run` is then the ID of that wait's execution.
+             */
+            step?: number | null;
         };
         /** A stored message. */
         SentMessage: {
@@ -641,7 +648,7 @@ export interface operations {
     list_connections: {
         parameters: {
             query?: {
-                /** Return only the connection that has this account. Requires `app`. */
+                /** Return only the connections that have this account, of which each app has at most one. */
                 account?: string;
                 /** Pagination cursor: the `next` value of the previous page. */
                 after?: string;
@@ -1022,7 +1029,10 @@ export interface operations {
     };
     set_tenant: {
         parameters: {
-            query?: never;
+            query?: {
+                /** Fail with `conflict` instead of replacing one that exists. */
+                create_only?: boolean;
+            };
             header?: never;
             path: {
                 tenant: string;
