@@ -70,6 +70,9 @@ pub(super) enum Command {
         /// When opening a whole destination, also open the gates of single tenants
         #[arg(long)]
         open_tenant_gates: bool,
+        /// Keep those gates, which is the default
+        #[arg(long, conflicts_with = "open_tenant_gates")]
+        keep_tenant_gates: bool,
         /// Fail unless the gate is in this state
         #[arg(long, value_name = "GATE", value_parser = one_of(Gate::ALL), conflicts_with = "open_tenant_gates")]
         expected_gate: Option<Gate>,
@@ -131,11 +134,12 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let query = query(tenant, destination).param("degraded", degraded.then_some(true));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: api::Lanes| lane_table(&lanes))
         }
-        Command::Set { lane, gate, reason, open_tenant_gates, expected_gate, host } => {
+        Command::Set { lane, gate, reason, open_tenant_gates, keep_tenant_gates, expected_gate, host } => {
             let LaneSelector { tenant, destination } = lane;
             let request = api::SetGate { destination, tenant, gate, reason };
             let path = Query::new("/api/v1/lanes/gate")
                 .param("open_tenant_gates", open_tenant_gates.then_some(true))
+                .param("keep_tenant_gates", keep_tenant_gates.then_some(true))
                 .param("expected_gate", expected_gate);
             let response = Client::new(&host)?.post_json(path.as_str(), &request).await?;
             response.print(&host, |result: api::GateUpdated| {

@@ -124,7 +124,7 @@ function showSignIn(errorMessage) {
     event.preventDefault();
     // Editors and chats put curly quotes around pasted text. `fetch` refuses a header with such characters.
     const value = input.value.replace(/^[\s\p{Pi}\p{Pf}\p{Cf}„]+|[\s\p{Pi}\p{Pf}\p{Cf}]+$/gu, "");
-    if (!/^[ -\xff]+$/.test(value)) return showSignIn("This is not a token: it has a character that none has.");
+    if (!/^[ -\xff]+$/.test(value)) return showSignIn("This is not a token: it has an invalid character.");
     storeToken(value);
     // Reloading discards everything that was fetched with an earlier token.
     location.reload();

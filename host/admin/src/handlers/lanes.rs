@@ -106,6 +106,9 @@ struct GateOptions {
     /// When opening a destination for all tenants, also open the gates of single tenants.
     #[serde(default)]
     open_tenant_gates: bool,
+    /// Keep those gates, which is the default.
+    #[serde(default)]
+    keep_tenant_gates: bool,
     /// Fail with `conflict` unless the gate is in this state. Opening an open gate never fails.
     expected_gate: Option<Gate>,
     /// Likewise, unless the gate has this `changed_at`.
@@ -114,6 +117,9 @@ struct GateOptions {
 
 impl GateOptions {
     fn check(&self, request: &api::SetGate) -> Result<(), ApiError> {
+        if self.open_tenant_gates && self.keep_tenant_gates {
+            return Err(ApiError::Unprocessable("pass either `open_tenant_gates` or `keep_tenant_gates`".to_owned()));
+        }
         let opens_destination = request.gate == Gate::Open && request.tenant.is_none();
         let is_conditional = self.expected_gate.is_some() || self.expected_changed_at.is_some();
         if self.open_tenant_gates && (is_conditional || !opens_destination) {
