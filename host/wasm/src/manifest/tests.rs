@@ -52,7 +52,7 @@ fn reports_several_problems_at_once() {
     assert_route_rejected(
         "verify = 'hmac'\nsource_key = {}\nkeep_headers = [1]\nresponse = 2.5",
         expect![[r#"
-        pack.toml line 5: `routes[0].verify` must be a table or one of plain, basic, discord, dropbox, gitea, github, gitlab, hubspot, intercom, jira, linear, meta, paddle, pagerduty, sendgrid, shopify, slack, square, standard-webhooks, stripe, twilio, x, zendesk, zoom
+        pack.toml line 5: `routes[0].verify` must be a table or one of plain, basic, asana, discord, dropbox, gitea, github, gitlab, gmail, google-pubsub, hubspot, intercom, jira, linear, mailchimp, mailgun, meta, notion, paddle, pagerduty, sendgrid, shopify, slack, square, standard-webhooks, stripe, twilio, woocommerce, x, zendesk, zoom
         pack.toml line 6: `routes[0].source_key` must have exactly one of the keys header, pointer, pointers, field, first, body_except, base64
         pack.toml line 7: `routes[0].keep_headers[0]` must be a string
         pack.toml line 8: `routes[0].response` must be a table or one of receipt, flow"#]],
@@ -311,7 +311,7 @@ fn rejects_invalid_names_and_enum_values() {
     assert_route_rejected(
         "verify = \"githup\"",
         expect![
-            "pack.toml line 5: `routes[0].verify` must be a table or one of plain, basic, discord, dropbox, gitea, github, gitlab, hubspot, intercom, jira, linear, meta, paddle, pagerduty, sendgrid, shopify, slack, square, standard-webhooks, stripe, twilio, x, zendesk, zoom; did you mean `github`?"
+            "pack.toml line 5: `routes[0].verify` must be a table or one of plain, basic, asana, discord, dropbox, gitea, github, gitlab, gmail, google-pubsub, hubspot, intercom, jira, linear, mailchimp, mailgun, meta, notion, paddle, pagerduty, sendgrid, shopify, slack, square, standard-webhooks, stripe, twilio, woocommerce, x, zendesk, zoom; did you mean `github`?"
         ],
     );
     assert_route_rejected(
