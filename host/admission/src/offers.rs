@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use forebay_core::model::names::RouteName;
+use forebay_core::model::names::{RouteName, TenantName};
 use forebay_platform::secrets::Secrets;
 
 use super::apps::Apps;
@@ -20,8 +20,8 @@ const OFFERS_PER_ROUTE_MAX: usize = 4;
 /// Time for which an offer is shown.
 const SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
-/// A route, and the ID of its tenant, which no later tenant of the same name has.
-type Key = (Option<u64>, RouteName);
+/// A tenant's name and ID, and a route. The ID only tells a tenant from an erased one of the same name.
+type Key = (Option<TenantName>, Option<u64>, RouteName);
 
 /// Each route's offers, newest first.
 #[derive(Default)]
@@ -69,6 +69,7 @@ impl Apps {
     }
 
     fn offer_key(&self, entry: &RouteEntry) -> Key {
-        (entry.tenant.as_ref().and_then(|tenant| self.routes.tenant_id(tenant)), entry.route.path.clone())
+        let id = entry.tenant.as_ref().and_then(|tenant| self.routes.tenant_id(tenant));
+        (entry.tenant.clone(), id, entry.route.path.clone())
     }
 }
