@@ -68,7 +68,9 @@ async fn failed_run_is_dismissed() -> anyhow::Result<()> {
     assert!(outcome.contains("cancelled"), "{outcome}");
     assert_eq!(harness.admin().get("/api/v1/runs?status=failed").await?["items"], json!([]));
     let again = call(&harness, 200, &format!("POST runs/{id}/skip?dismiss=true"), Value::Null).await?;
-    assert_eq!((&again["status"], &again["error"]["class"]), (&json!("cancelled"), &json!("rejected")));
+    assert_eq!(again["status"], "cancelled");
+    let execution = harness.admin().get(&format!("/api/v1/executions/{id}")).await?;
+    assert!(execution["failure"].is_object(), "the failure can still be read: {execution}");
 
     let waiting = start_run(&harness, json!([wait_for_go()]), "waiting").await?;
     call(&harness, 409, &format!("POST runs/{waiting}/skip?dismiss=true"), Value::Null).await?;

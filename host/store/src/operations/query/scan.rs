@@ -125,8 +125,8 @@ pub(crate) async fn search<L: Listing>(
     }
     let mut items = Vec::new();
     let mut budget = SCAN_ROWS_MAX as usize;
-    // One more candidate shows whether a full page is the last.
-    let mut count = limit + 1;
+    // One more candidate shows whether a full page is the last. A list of runs also reads its cursor's Event again.
+    let mut count = limit + 2;
     while !bounds.is_empty() {
         let candidates = next_candidates::<L>(connection, &sources, &bounds, count).await?;
         // `None` if the source has ended, in which case these are the last candidates.
