@@ -251,9 +251,9 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
     }
 }
 
-/// Returns `true` for the dry run that clients send before they run failed runs again (a replay) or resend failed
-/// messages (a redrive). It changes nothing, and its entry would look like a second replay. A request cannot also pass
-/// `dry_run=false`, because `endpoint` rejects repeated parameters.
+/// Returns `true` for the dry run that clients send before a replay or a redrive. It changes nothing, and its entry
+/// would look like a second replay. A request cannot also pass `dry_run=false`, because `endpoint` rejects repeated
+/// parameters.
 pub(crate) fn is_unaudited_dry_run(operation: &Operation, uri: &Uri) -> bool {
     matches!(operation.id, "replay_runs" | "redrive_messages")
         && uri.query().unwrap_or_default().split('&').any(|pair| pair == "dry_run=true")

@@ -1,5 +1,4 @@
-//! Parsing and reporting for batch operations, which cancel, replay or redrive a list of runs or messages. A *replay*
-//! executes a run again, and a *redrive* sends a failed message again.
+//! Parsing and reporting for batch operations, which cancel, replay or redrive a list of runs or messages.
 //!
 //! A handler narrows the request's IDs with [`Batch::confine`] and [`Batch::retain`], applies its operation to those
 //! that remain, and responds with [`Batch::summarize`]. An ID that is refused does not fail the request: it is reported

@@ -82,7 +82,6 @@ impl Checks {
                 findings.extend(services.blobs.check());
                 findings.extend(services.repeated_checks.borrow().values().flatten().cloned());
                 findings.extend(destinations.check_polling());
-                // Receipts are the rows in a SQL destination that make a write apply exactly once.
                 findings.extend(services.publisher.check_receipts());
                 findings.extend(services.resources().check_quotas());
                 // These concern the webhooks that are stored until a tenant can take them, at the routes that all
@@ -126,7 +125,7 @@ fn shutting_down() -> Finding {
     Finding::critical("lifecycle", "the host is shutting down")
 }
 
-/// Checks the timeline, which keeps messages until they are due, in shards that each have one owning host.
+/// Checks the timeline.
 fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
     const NAME: &str = "timeline";
     let mut findings = Vec::new();

@@ -3,8 +3,8 @@
 //! `access` has already authenticated the request. [`limit`] then receives its body, waits for the end of a run if it
 //! asks for that, and takes its permits. [`Endpoint::call`] authorizes it, records it in the audit log and runs the
 //! handler. Requests of [`Class::Send`] go through [`authorize_send`] instead of [`limit`], because their handlers
-//! apply intake's limits. Those requests are an application's messages, signals and starts of flows, and *intake* is
-//! the part of the host that admits webhooks. A *tenant's request* is one whose token is limited to a tenant.
+//! apply intake's limits. Those requests are an application's messages, signals and starts of flows. A *tenant's
+//! request* is one whose token is limited to a tenant.
 //!
 //! Invariants (ACC-8):
 //! - A request takes its permit only once its body has arrived and it has [waited](Operation::waits), so a slow client

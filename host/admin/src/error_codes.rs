@@ -3,11 +3,7 @@
 //! A client decides what to do by the `code` in an error response. Each operation declares the codes that it can
 //! return, and the OpenAPI document lists them with the descriptions below.
 //!
-//! Some terms in the descriptions: a *redrive* sends a failed message again, and a *replay* executes a run again. An
-//! attempt is *uncertain* if the receiver may or may not have processed it. A run's *lane* is a queue of runs that
-//! execute one after another, and a *chain* is the executions of one run. A *generation* is an installed version of a
-//! pack. A *legacy worker* is an external program that processes the same events while they are being migrated to a
-//! pack.
+//! Here, a lane is an ordering lane.
 
 use http::StatusCode;
 

@@ -265,8 +265,8 @@ impl<Id: ToSchema> Page<Id> {
 }
 
 impl Page<String> {
-    /// Returns the range of resources to read, for cursors of the form `TENANT/NAME`. *Resources* are the stored
-    /// documents of the configuration, such as credentials. `TENANT` is empty for one that belongs to no tenant.
+    /// Returns the range of resources to read, for cursors of the form `TENANT/NAME`. `TENANT` is empty for one that
+    /// belongs to no tenant.
     pub(crate) fn listing(&self, tenant: Option<TenantName>) -> Listing {
         let after = self.after.as_ref().and_then(|after| after.split_once('/'));
         let after = after.map(|(tenant, name)| (tenant.parse().ok(), name.to_owned()));

@@ -20,8 +20,7 @@ pub struct IntakeRoutes {
     pub table: RouteTable,
     /// The secrets that verify requests.
     pub secrets: Secrets,
-    /// The apps that routes name. An *app* defines how tenants connect to one provider, and receives the webhooks of
-    /// all of them. It *parks* the events that no tenant can take yet.
+    /// The apps that routes name. An app parks the events that no tenant can take yet.
     pub apps: Apps,
     /// The value of `intake.public_url`.
     pub public_url: Option<String>,

@@ -46,8 +46,7 @@ const TAGS: [(&str, &str); 11] = [
 /// Builds the OpenAPI document.
 pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
     let error = ErrorBody::content();
-    // A notification is a request that the host sends to the application. No operation refers to its type, so it is
-    // added here, and listed under `webhooks`.
+    // No operation refers to the type of a notification, so it is added here, and listed under `webhooks`.
     let notification = Notification::content();
     let contents = operations.iter().flat_map(|operation| operation.contents());
     let mut schemas = Schemas::new(contents.chain([&error, &notification]));

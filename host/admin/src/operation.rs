@@ -4,8 +4,7 @@
 //! builder methods declare the rest. Write summaries in the third person ("Lists", "Returns", "Pauses"), and keep
 //! descriptions to one or two sentences.
 //!
-//! An *operator* administers the host. An *application* is the operator's own program, which uses the API for its
-//! customers, the *tenants*. A token has roles, and is valid either for all tenants or for one.
+//! An *operator* administers the host. A token has roles, and is valid either for all tenants or for one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +56,7 @@ pub(crate) struct Operation {
     pub(crate) role: Option<Role>,
     pub(crate) scope: Scope,
     /// A second role that also suffices. `send` does so only for the runs that an application could have started, and
-    /// `connect` only for what belongs to a *connection*, which is a tenant's link to its account at a provider.
+    /// `connect` only for what belongs to a connection.
     pub(crate) limited_role: Option<Role>,
     /// The options that need more rights than the operation itself.
     pub(crate) options: Vec<RestrictedOption>,

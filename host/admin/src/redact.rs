@@ -365,8 +365,8 @@ pub(crate) fn preview(caller: &Caller, mut preview: api::Preview) -> api::Previe
     preview
 }
 
-/// Masks the callback URLs in a response, unless the caller may send any signal anyway. A *callback URL* is a secret
-/// URL that a flow creates, and a request to it ends the flow's wait, as a *signal*.
+/// Masks the callback URLs in a response, unless the caller may send any signal anyway. A request to a callback URL
+/// ends a flow's wait, so the URL is secret.
 ///
 /// A flow hands such a URL on, so it can be in any request, message, Event, state, result or log line.
 pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Response {
@@ -379,8 +379,8 @@ pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Respon
     Response::from_parts(parts, masked.map_or(Body::from(bytes), Body::from))
 }
 
-/// Fails if the fixture of a run needs responses that the caller may not see. A *fixture* is an export of the run's
-/// inputs for `forebay pack test`, and would test another run if they were left out.
+/// Fails if the fixture of a run needs responses that the caller may not see. A fixture would test another run if they
+/// were left out.
 pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Scenario) -> Result<(), ApiError> {
     let mut responses = fixture.scenario.iter().flat_map(|entry| entry.responses.iter().flatten());
     if !caller.is_operator() && responses.clone().any(|(name, _)| name == "step:callback") {

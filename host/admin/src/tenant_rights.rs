@@ -1,9 +1,8 @@
 //! Everything that the token of a tenant may do (ACC-16, ACC-19). Whatever is not allowed here is refused.
 //!
 //! [`ALLOWED`] lists the operations and their options, and is checked before any handler runs. Handlers then call the
-//! `check_*` functions below it, which say which runs, messages and gates (the settings that pause or close a
-//! destination) are the tenant's own. The others belong to a pack or to the operator, although they are stored under
-//! the tenant's name.
+//! `check_*` functions below it, which say which runs, messages and gates are the tenant's own. The others belong to a
+//! pack or to the operator, although they are stored under the tenant's name.
 //!
 //! A tenant's *own* destination is one named `TENANT.NAME`. Any other is *shared*, and belongs to the operator.
 //! A pack *offers* a flow to tenants and applications by listing it in its manifest's `api.flows`.
@@ -164,8 +163,8 @@ pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json:
 /// Fails if a tenant's token changes a key of its destination that is not in [`DESTINATION_OPTIONS`], or a limit that
 /// an operator has set. `tenant_keys` are the keys of `old` that the tenant has set itself.
 ///
-/// [`check_options`] is not enough for this. A preset, which is a set of defaults for one provider, can add a key that
-/// the request does not name. A replacement can also remove a key by omitting it.
+/// [`check_options`] is not enough for this. A preset can add a key that the request does not name. A replacement can
+/// also remove a key by omitting it.
 pub(crate) fn check_destination_keys(
     caller: &Caller,
     old: &Map<String, Value>,
@@ -206,7 +205,7 @@ pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItem
 
 /// Allows a tenant's token to replay only a failed run that it could have caused, and that nobody has given up.
 ///
-/// A *replay* executes a finished run again. That of a failed run takes over its completed steps.
+/// The replay of a failed run takes over its completed steps.
 pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<(), ApiError> {
     if caller.tenant.is_none() {
         return Ok(());

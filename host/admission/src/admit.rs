@@ -1,12 +1,9 @@
 //! The path of one request through intake, from its headers to its response. Cheaper checks run first.
 //!
-//! `router` calls [`Intake::handle`] for each request. That answers a provider's URL verification (a *handshake*), or
-//! reads the body, verifies its signature, takes a *permit* from the *budget* that bounds the requests waiting for the
-//! store, and stores the webhook. Only then does it send the response that the route declares. Requests to a run's
-//! callback URL continue in `callback`, and those to a route that all tenants of an app share in `distribute`.
-//!
-//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one URL. Each event
-//! there names an *account*, such as a Slack workspace, which decides its tenant.
+//! `router` calls [`Intake::handle`] for each request. That answers a handshake, or reads the body, verifies its
+//! signature, takes a permit from the budget, and stores the webhook. Only then does it send the response that the
+//! route declares. Requests to a run's callback URL continue in `callback`, and those to a route that all tenants of an
+//! app share in `distribute`.
 //!
 //! When the listener runs out of connections, or of memory for bodies, it *evicts* an old connection or upload instead
 //! of refusing a new one. Slow clients therefore cannot lock others out, but a waiting request must give up when it is
@@ -156,7 +153,7 @@ impl Intake {
     ///
     /// During the drain every request gets a response. Complete requests are processed normally. New requests, and
     /// those still incomplete after `body_grace`, get a `503`. Callers that still wait for a flow to choose their
-    /// response then get the route's *fallback*, which is a constant response in the manifest.
+    /// response then get the route's fallback.
     pub(super) async fn serve(self: Arc<Self>, listener: Listener, body_grace: Duration, stop: CancellationToken) {
         let drained = CancellationToken::new();
         let entropy = Arc::clone(&self.env.entropy);
@@ -220,8 +217,7 @@ impl Intake {
         }
     }
 
-    /// Responds to a browser's request for a *link*: a single-use page on which a customer connects an account at a
-    /// provider. It is no webhook, but shutdown waits for it too.
+    /// Responds to a browser's request for a link. It is no webhook, but shutdown waits for it too.
     async fn serve_link(
         &self,
         mut page: LinkPage<'_>,

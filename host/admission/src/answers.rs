@@ -2,7 +2,7 @@
 //!
 //! A route can declare that its flow chooses the HTTP response, as a chat command needs. Once the webhook is durable,
 //! intake calls [`Answers::wait`], which gets that response from the store when the run has recorded it. If there is
-//! none in time, the caller gets the route's *fallback*, which is a constant response in the manifest.
+//! none in time, the caller gets the route's fallback.
 //!
 //! Invariants:
 //! - The webhook is durable, so it no longer counts against the limits on requests that wait for the store. The caller
@@ -40,7 +40,7 @@ pub(super) enum Fallback {
     Stopping,
     /// The response could not be read.
     StoreUnavailable,
-    /// No tenant can take the event yet, so it was *parked*: stored without a run.
+    /// No tenant can take the event yet, so it was parked.
     Parked,
 }
 

@@ -1,8 +1,7 @@
 //! Finds the connection of an event on the route of an app, and gives parked events to it (APP-15, APP-19).
 //!
-//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one route. Each event
-//! names an *account* at that provider, and belongs to the connection that has that account. An event that no
-//! tenant can take yet is *parked*: it is stored without a run, until [`Apps::hand_over`] admits it for a tenant.
+//! Each event at an app's route names an account at the provider, and belongs to the connection that has that account.
+//! An event that no tenant can take yet is parked until [`Apps::hand_over`] admits it for a tenant.
 //!
 //! A parked event keeps the dedup key that it arrived with. In all other respects it is admitted when it is handed
 //! over, under the route's rules in the version of the pack that is active then.
@@ -51,7 +50,7 @@ use super::verify;
 /// Name of the header that tells when an event arrived, if it was parked then.
 const PARKED_AT_HEADER: &str = "forebay-parked-at";
 
-/// Time for which a dropped event is reported as a *finding*, which is an entry in the host's health report.
+/// Time for which a dropped event is reported as a finding.
 const DROP_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// A host's view of the apps that its routes name. Clones share state.
@@ -384,8 +383,8 @@ fn readmit(entry: &RouteEntry, tenant: TenantName, parked: ParkedEvent, now: Tim
         map.entry(http::header::CONTENT_TYPE).or_insert(value);
     }
     let keys = keys::extract(&entry.route, &map, &body, Extent::Request);
-    // The source key, which names the object that the event is about, is extracted again. The anomaly (a flag on the
-    // event) that says it is missing is therefore replaced. The others stay as they were at the arrival.
+    // The source key is extracted again. The anomaly that says it is missing is therefore replaced. The others stay as
+    // they were at the arrival.
     let is_about_source = |anomaly: &Anomaly| *anomaly == Anomaly::SourceKeyMissing;
     let anomalies = anomalies.iter().filter(|anomaly| !is_about_source(anomaly));
     let event = NewEvent {

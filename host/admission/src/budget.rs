@@ -11,9 +11,8 @@
 //! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants. They
 //!   share it as tenants share theirs, so that one account's flood takes nothing from another (APP-18).
 //! - A permit is released on drop, and lives as long as the body it accounts for.
-//! - Tenants take turns at the cores that process large bodies, and at entering the queue of the store's *writer*,
-//!   which commits the requests. That queue is served in order, so it must stay short for a small request not to wait
-//!   behind large ones (SHR-4).
+//! - Tenants take turns at the cores that process large bodies, and at entering the queue of the store's writer. That
+//!   queue is served in order, so it must stay short for a small request not to wait behind large ones (SHR-4).
 
 use std::sync::Arc;
 

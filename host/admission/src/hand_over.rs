@@ -1,16 +1,14 @@
 //! The task that hands over parked events once a tenant can take them, and reports those that pile up (APP-19).
 //!
-//! On the route of an app, which all tenants share, each event names an *account* at the provider. It is *parked*
-//! (stored without a run) if no tenant has connected that account, or if its tenant cannot take it. *Handing over*
-//! admits it for the tenant later.
+//! An event is parked if no tenant has connected its account, or if its tenant cannot take it. *Handing over* admits it
+//! for the tenant later.
 //!
 //! Many changes can make that possible: a new connection, a tenant's state, packs or quota, and a pack's activation.
 //! Instead of following them all, every host polls the accounts that have parked events. If there are none, a pass is
 //! one empty read.
 //!
 //! Parked events are bounded for each account (`ACCOUNT_MAX`). For *unknown* accounts, which no tenant has connected,
-//! that bound shrinks once those of an app are `CROWDED`. Each pass reports what is near or at a bound as a *finding*,
-//! which is an entry in the host's health report.
+//! that bound shrinks once those of an app are `CROWDED`. Each pass reports what is near or at a bound as a finding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

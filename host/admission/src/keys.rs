@@ -4,9 +4,6 @@
 //! about, so that the runs for one object can execute in order. A rule reads a header, a form field or a JSON pointer.
 //! An [`Anomaly`] is a flag that is stored with the event, to show that something was unusual.
 //!
-//! The *queue class* is the priority of the event's run. A route with an *event list* receives batches: JSON arrays,
-//! each element of which becomes an event.
-//!
 //! The request is already authenticated, so extraction never fails (ADM-7):
 //! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.

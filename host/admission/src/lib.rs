@@ -1,7 +1,6 @@
-//! Webhook admission on a dedicated HTTP listener.
+//! *Intake*: the admission of webhooks, on a dedicated HTTP listener.
 //!
-//! No *guest* code, which is a pack's sandboxed code, runs on this path. Responses therefore take milliseconds even
-//! while a pack is compiling.
+//! No guest runs on this path. Responses therefore take milliseconds even while a pack is compiling.
 //!
 //! ```text
 //! router ──► admit ──► routes     look up the pack and generation, or 404
@@ -16,16 +15,13 @@
 //!          response ◄──┘
 //! ```
 //!
-//! A *callback URL* is a single-use URL at which a run waits for a request. It has no route: `admit::callback` verifies
-//! its token, and the request then takes the same path from `body` on.
+//! A callback URL has no route: `admit::callback` verifies its token, and the request then takes the same path from
+//! `body` on.
 //!
-//! A *link* (`/connect/…`) is a page on which a customer connects an account at a provider. A browser's request for it
-//! is no webhook, and goes straight to `tenants`.
+//! A browser's request for a link (`/connect/…`) is no webhook, and goes straight to `tenants`.
 //!
-//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one route. A request to
-//! it has no tenant, but each event names an *account* at the provider. `validate` groups the events by account, and
-//! `admit::distribute` stores each group for the tenant that `apps` finds. If no tenant can take a group yet, it is
-//! *parked*: stored without a run, until `hand_over` gives it to its tenant.
+//! At an app's route, `validate` groups the events by account, and `admit::distribute` stores each group for the tenant
+//! that `apps` finds. If no tenant can take a group yet, it is parked until `hand_over` gives it to its tenant.
 //!
 //! Invariants:
 //! - Overload is detected before any durable work and gets an immediate `503` with `Retry-After`.
@@ -125,8 +121,8 @@ pub struct IntakeDeps {
     pub secrets: Secrets,
     /// The secrets and accounts of apps, and the pages of links.
     pub apps: Apps,
-    /// Parses the manifest of a stored *generation* (an installed version of a pack). It is passed in, because the
-    /// crate that has the parser also runs guests, and intake must not depend on that crate (A6).
+    /// Parses the manifest of a stored generation. It is passed in, because the crate that has the parser also runs
+    /// guests, and intake must not depend on that crate (A6).
     pub parse_manifest: fn(&str) -> Option<Manifest>,
     /// Records rejected requests.
     pub rejections: RejectionLog,
@@ -137,9 +133,8 @@ pub struct IntakeDeps {
 /// Serves webhooks and hands over parked events until `stop` is cancelled, then shuts down gracefully.
 ///
 /// During shutdown, new requests get a `503`, as do requests whose body is still incomplete after one second. Callers
-/// that still wait for a flow by then get their route's *fallback*, which is a constant response in the manifest.
-/// Returns once every request has a response, which can take slightly longer than `options.deadline` if the store is
-/// slow.
+/// that still wait for a flow by then get their route's fallback. Returns once every request has a response, which can
+/// take slightly longer than `options.deadline` if the store is slow.
 ///
 /// The metrics recorder must already be installed, because metric handles are created once, here.
 pub async fn serve(listener: Listener, options: IntakeOptions, deps: IntakeDeps, stop: CancellationToken) {

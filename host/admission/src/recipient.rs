@@ -2,12 +2,10 @@
 //! flows of connections and the ticks of schedules.
 //!
 //! Each is returned as a [`Webhook`], which is the store's input for any Event, so that all take the same path into the
-//! queue. The *dedup key* makes a repeated submission harmless, and the *source key* orders the runs that share it.
-//! Unlike a provider, a caller of the API can act on an error, so a dedup key that it reuses with other content is
-//! refused instead of stored.
+//! queue. Unlike a provider, a caller of the API can act on an error, so a dedup key that it reuses with other content
+//! is refused instead of stored.
 //!
-//! A *signal* starts no flow, but ends a run's wait with the same name and key. A request to a *callback URL*, which is
-//! a single-use URL that a run has handed out, is stored as such a signal. A *tick* is one firing of a schedule.
+//! A request to a callback URL is stored as a signal.
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::Anomalies;
@@ -52,7 +50,7 @@ pub struct Recipient {
     pub tenant: TenantName,
     /// The pack's name.
     pub pack: PackName,
-    /// The installed version of the pack whose manifest allowed the Event.
+    /// The generation whose manifest allowed the Event.
     pub generation: GenerationNumber,
 }
 

@@ -2,11 +2,6 @@
 //!
 //! A [`Rejection`] has a public status, code and message, and an internal reason for metrics. Several reasons share one
 //! message where the difference would help an attacker guess signatures, or would be of no use to the sender.
-//!
-//! A *handshake* is a provider's verification of a webhook URL, and a *callback URL* is a single-use URL at which a run
-//! waits for a request. All tenants share the route of an *app*, where each event names an *account* at the provider.
-//! An event is *parked* (stored without a run) while no tenant has connected its account, or that tenant cannot take
-//! it.
 
 use bytes::Bytes;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};

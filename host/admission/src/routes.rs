@@ -1,12 +1,12 @@
-//! The routing table, which maps request paths to a pack and its active *generation* (an installed version).
+//! The routing table, which maps request paths to a pack and its active generation.
 //!
 //! The supervisor replaces the table when packs change, and intake looks up every request in it. An ordinary route is
 //! served at `/in/TENANT/ROUTE`. The route of an *app* is served at `/in/ROUTE`, because its provider sends the events
 //! of all tenants to one URL. A registered route is also served at `/in/TENANT/ROUTE/ID`, for the connections that are
 //! not named `default`. The health checks also use the table, to find routes whose secrets are unusable.
 //!
-//! A *handshake* is the request by which a provider verifies a webhook URL. Some providers present a separate secret in
-//! it, the *token*, and others have the host sign a challenge with the route's secret.
+//! Some providers present a separate secret in their handshake, the *token*, and others have the host sign a challenge
+//! with the route's secret.
 //!
 //! Invariants:
 //! - The table is replaced atomically. A request uses the same entry from lookup to response.

@@ -1,9 +1,6 @@
 //! Applies the real admission rules to a sample request, without a listener or a store.
 //!
 //! The tools for pack authors use this to turn a fixture's request into the events that a running host would store.
-//!
-//! On the route of an *app*, which all tenants share, each event names an *account* at the provider, and a running host
-//! finds the tenant from that. An *anomaly* is a flag on an event for an oddity such as a missing dedup key.
 
 use std::sync::Arc;
 
@@ -30,7 +27,7 @@ pub struct Sample<'s> {
     pub tenant: TenantName,
     /// The pack that declares the route.
     pub pack: PackName,
-    /// The installed version of the pack that would admit it.
+    /// The generation that would admit it.
     pub generation: GenerationNumber,
     /// The target route.
     pub route: &'s Route,

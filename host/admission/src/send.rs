@@ -1,8 +1,8 @@
 //! Applies intake's admission rules to what applications submit through the API: messages, flows and signals (SND-3,
 //! RUN-1). All of them count as *sends*.
 //!
-//! The admin API calls [`SendAdmission::receive`] to read a body under a *permit* of the *budget*, which bounds the
-//! requests and bytes that wait for the store. It parses the body, and passes the permit back to store the result.
+//! The admin API calls [`SendAdmission::receive`] to read a body under a permit of the budget. It parses the body, and
+//! passes the permit back to store the result.
 //!
 //! Invariants:
 //! - Sends have a budget of their own. An application can retry, while many providers cannot, so a burst of sends must
@@ -152,8 +152,7 @@ impl SendAdmission {
         permit.write(request.rows(), async move { store.messages().send(request).await }).await
     }
 
-    /// Stores the Event that starts a flow, or a *signal*, which wakes a waiting run. See
-    /// [`Recipient`](super::Recipient).
+    /// Stores the Event that starts a flow, or a signal. See [`Recipient`](super::Recipient).
     ///
     /// # Errors
     ///

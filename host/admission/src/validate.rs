@@ -1,10 +1,9 @@
 //! Verifies a fully received request and converts it into a webhook.
 //!
 //! Intake builds a [`Submission`] once it has the whole body. [`Submission::validate`] checks the signature, answers a
-//! provider's URL verification (a *handshake*), splits a batch into events, and gives each its IDs and keys. Whatever
-//! is odd about an authentic request becomes an [`Anomaly`], a flag on the stored event, and never a rejection. Only a
-//! request that is too large to be kept whole is refused. On the route of an *app*, which all tenants share, the events
-//! are grouped by the provider's *account* that each names.
+//! handshake, splits a batch into events, and gives each its IDs and keys. Whatever is odd about an authentic request
+//! becomes an [`Anomaly`], and never a rejection. Only a request that is too large to be kept whole is refused. On the
+//! route of an app, the events are grouped by the account that each names.
 //!
 //! This module uses no I/O, clock or random source, so large bodies can be validated on the blocking pool.
 
@@ -187,8 +186,8 @@ impl Submission {
     /// Like [`Self::to_webhook`], but groups the events by account.
     ///
     /// Each group is numbered as if it had been the whole batch, so that it reveals nothing about the others (APP-16).
-    /// It also has the headers that the route's rules read. An event that no tenant can take yet is *parked* (stored
-    /// without a run), and the rules are applied to it again when it is handed to its tenant.
+    /// It also has the headers that the route's rules read. An event that no tenant can take yet is parked, and the
+    /// rules are applied to it again when it is handed to its tenant.
     pub(super) fn to_accounts(&self, app: &AppRoute) -> Result<Vec<AccountEvents>, Rejection> {
         let (Envelope { body, content_type, companion, query, anomalies }, parts) = self.open()?;
         let route = &*self.entry.route;

@@ -1,8 +1,7 @@
 //! Types for cutovers and legacy workers.
 //!
-//! A *legacy worker* is an existing program that polls an inbox table for webhooks. A *cutover* moves a pack's events
-//! from such workers to the pack in stages, which the API calls steps. Until it is complete, an event is processed by
-//! one of the two *sides*, and a worker can claim events through the API.
+//! Until a cutover is complete, an event is processed by one of the two *sides*, the pack or a legacy worker, and a
+//! worker can claim events through the API.
 
 use forebay_core::compat::{CutoverStep, ExecutionMode, LegacyStatus};
 use forebay_core::model::ids::EventId;

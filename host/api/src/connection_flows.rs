@@ -1,7 +1,6 @@
 //! The input of the flows that run when a tenant connects to an app or disconnects from it.
 //!
-//! An *app* is the operator's registration at a provider, and the *grant* is the tokens or the key that a customer has
-//! given for it. The host serializes a [`ConnectionInput`] as the body of the flow's event.
+//! The host serializes a [`ConnectionInput`] as the body of the flow's event.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,6 @@
 //! The credential that an operator submits. These types hold secrets, so they do not implement `Debug`.
 //!
-//! A credential is what the host adds to the requests to a destination. [`CredentialSpec`] is the body of
-//! `PUT /api/v1/credentials/{name}`. An *app* is a credential that all tenants share and connect to, and a *grant* is
-//! the tokens or the key that one tenant's customer has given for it.
+//! [`CredentialSpec`] is the body of `PUT /api/v1/credentials/{name}`.
 
 use std::collections::BTreeMap;
 

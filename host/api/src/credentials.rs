@@ -1,8 +1,4 @@
 //! Request and response types for credentials, bindings and pack settings.
-//!
-//! A *credential* authenticates the host to a destination. An *app* is a shared credential to which tenants connect: a
-//! customer opens a single-use *link*, and gives a *grant* of OAuth2 tokens or a key. A *binding* overrides a shared
-//! destination for one tenant.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Request and response types for destinations.
 //!
-//! A *destination* is a configured API, receiver or database that packs may send to. It is defined in the configuration
-//! file or through the API. A request has the keys of the configuration file, so only the responses have types here.
+//! A destination is defined in the configuration file or through the API. A request has the keys of the configuration
+//! file, so only the responses have types here.
 
 use std::collections::BTreeMap;
 
@@ -157,7 +157,6 @@ pub struct DestinationSettings {
     /// Scheduling weight relative to the tenant's other destinations.
     pub weight: u32,
     /// Number of shards that each tenant's messages are spread over.
-    // A shard is a partition of all pending messages, which one host owns and sends.
     pub partitions: u16,
 }
 

@@ -87,21 +87,19 @@ pub struct Remnant {
 #[apply(named_enum!)]
 pub enum RemnantKind {
     /// A run that has started an erased one. It loses the child's input and result, but not its own event and requests.
-    // A journal is the record of a run's steps, with their inputs and results.
     ParentJournal,
     /// A run that has sent or received an erased signal. It loses the signal, but not its own event and requests.
     SignalJournal,
     /// The records of a pack.
     Records,
     /// The state of a source, as `PACK/KEY`.
-    // A source is the object that a series of events is about. Its state is what their flows keep between them.
+    // A source's state is what the flows of its events keep between them.
     State,
     /// The headers of a webhook that had other events too, and those events. The subject is one of them.
     Batch,
     /// A message with the key that belongs to no erased run.
     Message,
     /// A selected event that has no run, because it belongs to legacy workers.
-    // A legacy worker is an existing program that polls an inbox table, and whose events a pack is to take over.
     LegacyEvent,
     /// The parked events of an app, which have neither source keys nor tags yet.
     // These are webhooks that are only stored so far, because no tenant can take them yet.

@@ -1,8 +1,4 @@
 //! Response types for events.
-//!
-//! An *event* is the stored record of a webhook, a schedule's tick, a flow's input or a signal. A *signal* starts no
-//! flow, but ends the wait of a run. An event's *source key* identifies the object that it is about, and its *dedup
-//! key* identifies the event itself when a provider sends it again.
 
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::failure::FailureClass;
@@ -107,7 +103,7 @@ pub struct EventDetail {
     /// The original run and the newest 1,000 others, oldest first.
     pub runs: Vec<Execution>,
     /// Number of messages emitted for the event, including the requests of steps but not their timers.
-    // A step is an operation of a flow, such as a request or a sleep. The host queues those as messages too.
+    // The host queues steps as messages too.
     pub message_count: u64,
     /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.
     pub messages: Vec<MessageSummary>,

@@ -1,9 +1,7 @@
 //! Response types for executions, of which a run has one or more.
 //!
-//! A run gets a further execution when its flow continues with an empty journal (a *successor*), or when an operator
-//! replays it. The store's queries return [`Execution`] directly. Its *ordering lanes* are the queues in which runs
-//! execute one after another, such as the runs of one source. In a *projection*, a source's events are coalesced into
-//! one active and one queued run.
+//! A run gets a further execution when its flow continues in a successor, or when an operator replays it. The store's
+//! queries return [`Execution`] directly.
 
 use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::GuestUsage;
@@ -108,7 +106,7 @@ pub struct Execution {
     // A read is a value that the host has looked up for the flow, and recorded so that the run can be repeated.
     pub reads: Option<Reads>,
     /// ID of the message whose action this run applies.
-    // An action is a timer that a pack has set for itself. It is stored as a message, and becomes a run when it is due.
+    // An action is stored as a message, and becomes a run when it is due.
     pub action: Option<MessageId>,
     /// Whether retention has deleted its steps, reads and log. The counts of steps are then 0.
     pub journal_pruned: bool,

@@ -207,8 +207,7 @@ pub struct StoredEvent {
     pub content_type: String,
     /// Arrival time, in RFC 3339.
     pub received_at: Timestamp,
-    /// The flow's clock in its first segment, which is the code before its first await. If it is set, the flow's timers
-    /// fire only as recorded.
+    /// The flow's clock in its first segment. If it is set, the flow's timers fire only as recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub began_at: Option<Timestamp>,
     /// The times at which they fired, by their position among the flow's completions. Those are the outcomes of steps
@@ -235,7 +234,7 @@ pub struct StoredEvent {
 pub fn stub_name(operation: &Operation) -> String {
     match operation {
         Operation::Request(StepRequest { destination: Some(name), .. }) => name.to_string(),
-        // A successor is the flow itself, continuing in a new execution. It is stored as a child, but is not one here.
+        // A successor is stored as a child, but is not one here.
         Operation::Child(child) if child.relation != Relation::Successor => format!("flow:{}", child.flow),
         _ => format!("step:{}", operation.kind()),
     }

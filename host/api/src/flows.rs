@@ -1,9 +1,6 @@
 //! Response types for steps, journals and records.
 //!
-//! A *step* is an operation that the host carries out for a flow, such as a request or a sleep. The *journal* is the
-//! record of one execution's steps and their outcomes. [`Step`] summarizes a step, and [`JournalStep`] has its complete
-//! request and response. *Records* are the key-value data that a pack keeps for a tenant, including the *state* of each
-//! source, the object that a series of events is about.
+//! [`Step`] summarizes a step, and [`JournalStep`] has its complete request and response.
 //!
 //! The host queues a step as a *message* if it has to wait: a request that cannot be sent at once or is retried, or the
 //! timer that ends a sleep or a wait. That is why steps have the states and IDs of messages.
@@ -44,7 +41,7 @@ pub struct Step {
     /// The key that the host has sent with the request, as `webhook-id`. Null for other steps.
     pub idempotency_key: Option<String>,
     /// Whether the step was taken over from the run that this one replays.
-    // A replay is a new execution that an operator starts. It can keep recorded results instead of repeating steps.
+    // A replay can keep recorded results instead of repeating steps.
     pub reused: bool,
     /// Number of attempts to send the request. Null for other steps, and once retention has deleted the message.
     pub attempts: Option<u32>,

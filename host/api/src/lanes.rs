@@ -1,10 +1,6 @@
 //! Request and response types for Destination Lanes and gates.
 //!
-//! A *lane* is the queue of one tenant's messages to one destination, and its *gate* says whether it is open, paused or
-//! closed. Lanes are kept in *shards*, each of which one host owns.
-//!
-//! The host also measures how long lanes wait for service. The *envelope* is a load, with the bounds on those waits
-//! that are promised under it.
+//! The host also measures how long lanes wait for service.
 
 use forebay_core::lanes::{BlockReason, Envelope, HostLoad, LaneHealth, LimitReason};
 use forebay_core::model::connection::ConnectionNumber;
@@ -110,7 +106,7 @@ pub struct ServiceGaps {
 
 // A shard serves its lanes in a round robin, and *claims* a message in order to send it. The *discovery delay* lasts
 // from a message being due until its lane joins the round robin. The *service gap* lasts from then, or from the lane's
-// previous claim, until its next claim is *admitted*, which is the durable record that an attempt starts.
+// previous claim, until the Publish Admission of its next claim.
 /// The longest waits of ready, healthy lanes, during up to a minute on one shard. Tenants with too many lanes or too slow
 /// destinations for the envelope have a separate window.
 #[apply(response!)]

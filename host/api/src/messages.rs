@@ -1,8 +1,7 @@
 //! Request and response types for messages.
 //!
-//! A *message* is an outgoing request that the host queues and delivers. Besides those that flows emit and applications
-//! send, messages also carry the requests and timers of a flow's steps, and *actions*, which are timers that a pack
-//! sets for itself.
+//! Besides those that flows emit and applications send, messages also carry actions, and the requests and timers of a
+//! flow's steps.
 
 use std::collections::BTreeMap;
 
@@ -124,7 +123,7 @@ pub struct Action {
     /// Pack generation that applies the action. Unrelated to the message's own `generation`.
     pub generation: GenerationNumber,
     /// ID of the run that applies the action, or null until the message is handed off.
-    // An action is not sent anywhere. When it is due, it is *handed off*, which means that it becomes a run.
+    // An action is not sent anywhere. When it is due, it is handed off as a run.
     pub run: Option<WorkItemId>,
 }
 
@@ -192,10 +191,9 @@ pub struct MessageDiagnosis {
     /// Message ID.
     pub message: MessageId,
     /// Lane name, without the ordering domain.
-    // A lane is the queue of one tenant's messages to one destination. An ordered one is split further by key.
+    // An ordered lane is split further by key.
     pub lane: String,
     /// Shard that contains the message.
-    // A shard is a partition of the pending messages, which one host owns and sends.
     pub shard: ShardId,
     /// Current state of the message.
     pub state: MessageState,

@@ -1,7 +1,6 @@
 //! The bodies of notifications, which the host sends to `notifications.destination`.
 //!
-//! A *notification* is a message with which the host tells the operator's application that a run or a connection has
-//! changed. The OpenAPI document describes [`Notification`] under `webhooks`.
+//! The OpenAPI document describes [`Notification`] under `webhooks`.
 
 use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::ids::WorkItemId;

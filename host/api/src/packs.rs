@@ -1,7 +1,7 @@
 //! Request and response types for packs and generations.
 //!
-//! A *generation* is an installed, immutable version of a pack, such as `orders@3`. *Activating* one makes it receive
-//! the new events. *Draining* one moves its unfinished runs to another generation, or fails them.
+//! *Activating* a generation makes it receive the new events. *Draining* one moves its unfinished runs to another
+//! generation, or fails them.
 
 use std::collections::BTreeMap;
 
@@ -159,7 +159,7 @@ pub struct Activate {
     pub generation: ActivationTarget,
     /// Whether runs and timers that have not started, and later successors, stay on their generations too.
     #[serde(default)]
-    // A successor is the new execution in which a flow continues with an empty journal, so it could change its code.
+    // A successor starts with an empty journal, so it could change its code.
     pub keep_runs: bool,
     /// The `digest` of the generation's `unapproved` SQL statements, to approve them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -188,10 +188,10 @@ pub enum ActivationKeyword {
     None,
 }
 
-// To move a run that has started, the host executes the target's code against the run's *journal* of recorded steps.
-// From the first step that differs, the steps are carried out again. If that includes a *write*, a request that has
-// changed something, its effect could happen twice, so the run stays. `same_writes` is safe only if the changed
-// requests mean the same, as after an update of a client library.
+// To move a run that has started, the host executes the target's code against the run's journal. From the first step
+// that differs, the steps are carried out again. If that includes a *write*, a request that has changed something, its
+// effect could happen twice, so the run stays. `same_writes` is safe only if the changed requests mean the same, as
+// after an update of a client library.
 /// Request body of `POST /api/v1/packs/{pack}/drain`. Exactly one of `to` and `fail` must be set.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -1,7 +1,7 @@
 //! Response types for parked events.
 //!
-//! An app (the operator's registration at a provider) receives the webhooks of all tenants on one route. An event is
-//! *parked*, which means stored without a run, until a tenant has connected its account and can take it.
+//! An app receives the webhooks of all tenants on one route. An event is parked until a tenant has connected its
+//! account and can take it.
 
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::names::{CredentialName, RouteName, TenantName};

@@ -1,7 +1,7 @@
 //! Request and response types for previews and flow outcomes. Pack test fixtures use the same outcome format.
 //!
-//! A *preview* runs past events with another generation (installed version) of a pack, without side effects, and
-//! compares each [`Outcome`] with that of a baseline.
+//! A *preview* runs past events with another generation of a pack, without side effects, and compares each [`Outcome`]
+//! with that of a baseline.
 
 use std::ops::AddAssign;
 
@@ -61,7 +61,6 @@ pub struct Preview {
 #[derive(Copy, Default)]
 pub struct Cost {
     /// Fuel consumed.
-    // Fuel measures the computation of a pack's code, roughly in instructions.
     pub fuel: u64,
     /// Wall time, in microseconds.
     pub time_us: u64,
@@ -173,7 +172,6 @@ pub struct RequestedStep {
     pub manual_redirect: bool,
     /// Whether the flow asks for the response body as a blob.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    // A blob is a body that is kept in the object store.
     pub store: bool,
     /// Ranges of blobs that the host inserts into the body.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -194,9 +192,8 @@ pub struct RequestedStep {
     pub finished_at: Option<Timestamp>,
 }
 
-// A *replay* executes a run again, and a *drain* moves it to another generation. Both reuse the run's *journal* of
-// recorded steps only while the code starts the same ones. After a difference, a request that has already changed
-// something could be sent again.
+// A replay and a drain reuse the run's journal only while the code starts the same steps. After a difference, a request
+// that has already changed something could be sent again.
 /// A step at which a replay or a drain would go wrong.
 #[apply(response!)]
 pub struct StepConflict {

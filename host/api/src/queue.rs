@@ -1,8 +1,6 @@
 //! Response types for peeking at a pack's queue.
 //!
-//! Runs that must execute one after another, such as those of one source, wait in an *ordering lane*, and only its
-//! first run, the *head*, can be claimed. The response lists the runs that no other run blocks, and only counts the
-//! rest.
+//! The response lists the runs that no other run blocks, and only counts the rest.
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::TenantName;

@@ -52,7 +52,7 @@ pub struct RetentionCategories {
     /// Events with a failed run.
     pub failed_events: RetentionCategoryStatus,
     /// Journals of successful runs.
-    // A journal is the record of a run's steps. It has a retention period of its own, so it can go before its run.
+    // A journal has a retention period of its own, so it can go before its run.
     pub journals: RetentionCategoryStatus,
     /// Messages that were published, cancelled, handed off or expired.
     pub messages: RetentionCategoryStatus,

@@ -149,7 +149,7 @@ pub enum WaitReason {
     /// Nobody knows whether a request has taken effect, so it is held until somebody resolves it.
     Uncertain,
     /// The tenant is not connected to the app that the request needs.
-    // An app is the operator's registration at a provider. Each tenant connects to it with its own tokens or key.
+    // Each tenant connects to an app with its own tokens or key.
     ConnectionMissing,
     /// The app no longer accepts the tenant's key or grant. The run goes on once the customer has connected again.
     ConnectionRejected,

@@ -1,9 +1,7 @@
 //! Response types for Delay Shards.
 //!
-//! A *shard* is a partition of the pending messages. One host at a time owns it under a lease, and runs an *actor* for
-//! it. The actor keeps a local *index* of the messages, by applying the shard's *feed*, which is its rows in sequence
-//! order. A *checkpoint* is a copy of the index in the object store. The actor gives a turn to each *work class*, a
-//! category of its work such as expiry.
+//! A shard's actor keeps a local index of its messages, by applying the shard's feed. The actor gives a turn to each
+//! work class.
 
 use std::fmt;
 
@@ -24,7 +22,7 @@ pub struct Shards {
     pub items: Vec<Shard>,
     /// Present only with `gap_hours=N`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    // These are the longest times for which a lane (one tenant's queue to one destination) was ready but not served.
+    // These are the longest times for which a lane was ready but not served.
     pub gaps: Option<ServiceGaps>,
 }
 

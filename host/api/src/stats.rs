@@ -51,7 +51,7 @@ pub struct Stats {
     pub messages: BTreeMap<MessageState, u64>,
     /// Unfinished requests of steps by state.
     #[schema(schema_with = request_counts)]
-    // A step is an operation of a flow. If its request has to wait or be retried, it is queued as a message.
+    // If a step's request has to wait or be retried, it is queued as a message.
     pub requests: BTreeMap<MessageState, u64>,
     /// Work that can be claimed now.
     pub claimable: ClaimableCounts,
@@ -79,7 +79,7 @@ pub struct ExactCounts {
     // In a projection, the events about one object are coalesced into one active and one queued run.
     pub queued: u64,
     /// Events that have no run and therefore cannot be claimed.
-    // This is deliberate while a pack's events still go to a legacy worker, a program that polls an inbox table.
+    // This is deliberate while a pack's events still go to a legacy worker.
     pub uncovered_events: u64,
     /// Whether the counters matched the row counts in the same snapshot.
     pub counters_agree: bool,

@@ -32,7 +32,6 @@ pub struct Tenant {
 #[derive(Copy, Eq)]
 pub struct TenantStorage {
     /// Number of events, variants, runs, lanes, messages, logged attempts, source states, audit entries and blobs.
-    // A variant is a resent webhook that differs from the original, and a blob is a body in the object store.
     pub rows: u64,
     /// Quota of rows, or null if there is none.
     pub rows_max: Option<u64>,

@@ -1,8 +1,7 @@
 //! Request and response types for verification and recorded reads.
 //!
 //! A *verification* executes completed runs again without side effects, and checks that each produces the recorded
-//! output. A *read* is a value that the host has fetched for a flow with one of its pack's readers. Reads are recorded
-//! so that the run can be repeated with the same values.
+//! output. Reads are recorded so that the run can be repeated with the same values.
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, ReaderName};

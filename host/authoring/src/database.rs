@@ -1,8 +1,8 @@
 //! Connects `forebay dev` and `forebay pack test` to a database that a pack's author names with `--destination`.
 //!
 //! A pack declares named SQL statements in its manifest, and a flow calls one as a step. In tests, `TestDatabase` runs
-//! those calls on the real database. A statement may have a *business key*, which must take effect only once. The
-//! driver enforces that with a *receipt*, a row that it commits together with the write.
+//! those calls on the real database. If a statement has a business key, the driver uses a receipt to make it take
+//! effect only once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

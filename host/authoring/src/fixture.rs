@@ -1,9 +1,8 @@
 //! Reads and validates the fixtures of a pack, for `forebay pack test` and `forebay dev`.
 //!
-//! A *fixture* is a file `fixtures/NAME.request.json` next to the manifest. It contains a *scenario*, which is a list
-//! of *entries*: a webhook, a signal, an advance of the clock, and so on. In the *short form*, the file is just one
-//! entry. The [`scenario`] module plays a fixture, and `forebay pack test` compares the result with
-//! `NAME.expected.json`.
+//! A *fixture* is a file `fixtures/NAME.request.json` next to the manifest. It contains a scenario. In the *short
+//! form*, the file is just one entry. The [`scenario`] module plays a fixture, and `forebay pack test` compares the
+//! result with `NAME.expected.json`.
 
 pub mod scenario;
 #[cfg(test)]
@@ -72,7 +71,7 @@ pub enum EntryKind<'e> {
     Schedule(&'e str),
     /// Starts the flow of this name.
     Flow(&'e str),
-    /// Sends the signal of this name, which is an event that ends a run's wait instead of starting a run.
+    /// Sends the signal of this name.
     Signal(&'e str),
     /// Requests the callback URL with this number. Flows create such URLs to wait for one request each, and they are
     /// numbered from 1 in the order of their creation.

@@ -2,9 +2,9 @@
 //! network only for a database that the author has named.
 //!
 //! A [`Rerun`], which is the executor's code for a run that is not stored, decides what each execution commits. This
-//! module stands in for the store and the timeline, by applying those commits in memory. *Stubs*, which are canned
-//! responses, answer the requests. Runs in one *ordering lane*, such as those of one source, execute one after another
-//! as on a real host, but a failed flow is not retried.
+//! module stands in for the store and the timeline, by applying those commits in memory. Stubs answer the requests.
+//! Runs in one ordering lane, such as those of one source, execute one after another as on a real host, but a failed
+//! flow is not retried.
 //!
 //! Executing takes no simulated time. Whatever will happen to a step later waits on the *agenda*, and happens when the
 //! caller moves the clock past it. A *playback* is a run that was exported from a real host, and receives its outcomes
@@ -148,7 +148,7 @@ enum Scheduled {
     Send(Box<OpenRequest>),
     /// An attempt of the request ends.
     Reply(Box<OpenRequest>, SimulatedReply),
-    /// The run's timer, which is the timeout with which its flow awaits its steps, may have run out.
+    /// The run's timer may have run out.
     Wake,
     /// The run's timer fires, as it did in a real run.
     Fire,
@@ -158,8 +158,7 @@ enum Scheduled {
 pub(crate) struct MemoryHost {
     /// The simulated time.
     pub(crate) now: Timestamp,
-    /// Readings that runs created from now on use instead of calling the *readers*, the lookups that a pack makes
-    /// before a flow starts.
+    /// Readings that runs created from now on use instead of calling the readers.
     pub(crate) reads: Option<RecordedReads>,
     flow: Arc<LoadedGeneration>,
     /// The overrides for the runs that are created from now on.
@@ -174,7 +173,7 @@ pub(crate) struct MemoryHost {
     database_calls: VecDeque<DatabaseCall>,
     /// The times until which destinations have asked for no requests.
     backoffs: BTreeMap<(DestinationName, ConnectionNumber), Timestamp>,
-    /// The state that the pack keeps for each *source*, the object that an event is about, by that source's key.
+    /// The state that the pack keeps for each source, by that source's key.
     pub(crate) states: ScopedRecords,
     /// The pack's key-value records, by key.
     pub(crate) records: ScopedRecords,
@@ -203,8 +202,7 @@ pub(crate) struct MemoryHost {
 impl MemoryHost {
     /// Number of waiting guests that stay in memory. Other runs are resumed by a journal replay.
     pub(crate) const PARKED_MAX: u32 = 16;
-    /// Number of successors after which no further one starts. A *successor* is a new execution in which a flow
-    /// continues with an empty journal, and an endless loop of them must not hang a test.
+    /// Number of successors after which no further one starts. An endless loop of successors must not hang a test.
     pub(crate) const SUCCESSORS_MAX: u32 = 1_000;
 
     /// Creates a host with the given setting overrides and initial states.

@@ -3,9 +3,6 @@
 //! A client sends a `Request` with commands, and receives a `report` of all that its flows have done. Both are JSON. The
 //! commands play entries as a fixture does, so the built pack runs under the executor's and the publisher's own code.
 //! The Rust SDK talks to a child process in lines, and the TypeScript SDK uses steps from within its `sandbox`.
-//!
-//! An *entry* is one input, such as a webhook or a signal. A *successor* is a new execution in which a flow continues
-//! with an empty journal.
 
 mod report;
 pub mod sandbox;

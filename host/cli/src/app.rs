@@ -1,7 +1,6 @@
 //! `forebay app`: defines the providers that customers connect to.
 //!
-//! An *app* is an OAuth2 client that the operator has registered at a provider, or a form in which a customer enters a
-//! key. The API stores it as a shared credential, so these commands use the endpoints of credentials, and refuse a name
+//! The API stores an app as a shared credential, so these commands use the endpoints of credentials, and refuse a name
 //! that belongs to an ordinary credential.
 
 use std::fmt::Display;

@@ -2,8 +2,7 @@
 //!
 //! A restore loses everything since the backup. The store records that loss as a [`Rewind`](forebay_api::Rewind), which
 //! hosts report until an operator acknowledges it. Without a file, `restore` only records that other tools have
-//! restored the database. *Blobs*, which are large response bodies, are files outside the database and are copied along
-//! with it.
+//! restored the database. Blobs are files outside the database, and are copied along with it.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

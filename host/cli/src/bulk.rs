@@ -1,13 +1,9 @@
 //! The bulk forms of `forebay run replay`, `cancel` and `resolve`, and of `message redrive`, `cancel` and `resolve`,
-//! which act on everything that matches some filters. A *replay* here is an operator's: it executes a finished run again. A
-//! *redrive* sends a failed message again.
+//! which act on everything that matches some filters. A replay here is an operator's: it executes a finished run again.
 //!
 //! An operation runs its search to the end, sorts the matches into the order in which they were first queued, and
 //! submits them to the admin API in batches. The selection is fixed before the first change, so work that fails again
 //! is not picked up twice.
-//!
-//! A run consists of one or more *executions*: a flow can continue in a new one, its *successor*. An *ordering lane* is
-//! a queue of runs that execute one after another, which is why the order of submission matters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal, Write};
@@ -253,9 +249,8 @@ impl Bulk {
         self.submit(operation.as_str(), &targets, report, "messages", "redriven").await
     }
 
-    /// Cancels the matching unfinished messages. It is too late for those that are in flight or *uncertain*, which
-    /// means that the receiver may have processed them. They are reported as skipped, and a dry run does not count
-    /// them.
+    /// Cancels the matching unfinished messages. It is too late for those that are in flight or uncertain. They are
+    /// reported as skipped, and a dry run does not count them.
     pub(super) async fn cancel(&self, filter: MessageFilter) -> Result<(), CliError> {
         if !matches!(filter.state, None | Some(MessageState::Scheduled | MessageState::RetryWait)) {
             return Err(CliError::Usage("--state must be scheduled or retrying for this command".to_owned()));

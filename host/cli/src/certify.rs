@@ -1,15 +1,11 @@
 //! `forebay certify`: tests whether this machine meets the bounds in the configuration's `[envelope]` (DRR-9).
 //!
-//! An *envelope* is a load, with bounds on two waits of a Destination Lane (one tenant's queue of messages to one
-//! destination) under that load. *Discovery* is the time until the scheduler notices that the lane is ready. The
-//! *service gap* is the time for which a ready lane waits to send. The command starts a temporary host, and puts it
-//! under the worst case of that load.
+//! The command starts a temporary host, and puts it under the worst case of the envelope's load.
 //!
 //! The verdict rests on two independent records: the host's own evidence, and the times at which a receiver saw the
 //! messages and steps arrive. A scheduler that starves a lane cannot pass by failing to notice.
 //!
-//! A *step* is a request that a flow makes. Each message or step in flight needs a *permit*, and the worst case is that
-//! of a tenant which has only the permits that it is guaranteed.
+//! The worst case is that of a tenant which has only the permits that it is guaranteed.
 
 mod load;
 mod receiver;

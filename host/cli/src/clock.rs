@@ -1,7 +1,6 @@
 //! `forebay clock`: shows the time that a host trusts, and accepts a clock jump.
 //!
-//! A *jump* is a sudden change of the host's or the database's wall clock. The host keeps
-//! to the old time until the jump has lasted for a while or an operator accepts it.
+//! After a clock jump, the host keeps to the old time until the jump has lasted for a while or an operator accepts it.
 
 use std::fmt::Write;
 

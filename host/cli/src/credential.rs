@@ -1,7 +1,7 @@
 //! `forebay credential`: stores, authorizes and re-encrypts credentials. Secrets are never taken as arguments.
 //!
-//! A *credential* is a password, key or OAuth2 client that the host adds to the requests to a destination. Apps and
-//! connections are stored in the same way, so `forebay app` and `forebay connection` also use the modules below.
+//! Apps and connections are stored as credentials, so `forebay app` and `forebay connection` also use the modules
+//! below.
 
 pub(crate) mod authorize;
 pub(crate) mod keys;
@@ -181,8 +181,7 @@ fn read_trimmed(source: impl Read) -> io::Result<String> {
 
 /// Asks the host to re-encrypt a batch of credentials, until a request finds nothing that it can re-encrypt.
 ///
-/// `change` concerns the *seed key*, the secret from which runs derive their random values and idempotency keys. It is
-/// stored encrypted like a credential.
+/// `change` concerns the seed key. It is stored encrypted like a credential.
 async fn rekey(host: &HostArguments, mut change: Option<SeedKeyChange>) -> Result<(), CliError> {
     let client = Client::new(host)?;
     let mut total = 0;

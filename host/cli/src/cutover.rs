@@ -1,7 +1,7 @@
 //! `forebay cutover`: moves a pack's events from legacy workers to the pack.
 //!
-//! A *legacy worker* is a program that polls an inbox table. A cutover goes through the stages that `HELP` lists, and
-//! each invocation asks the host for one of them, or shows the status.
+//! A cutover goes through the stages that `HELP` lists, and each invocation asks the host for one of them, or shows the
+//! status.
 
 use std::io::{self, Write};
 

@@ -1,7 +1,4 @@
 //! `forebay destination`: inspects, sets and deletes destinations at runtime.
-//!
-//! A *destination* is an API or receiver that packs may send to. A *binding* gives one tenant its own URL, credential
-//! or rate limit for a destination that all tenants share.
 
 use std::fmt::Display;
 

@@ -1,8 +1,8 @@
 //! `forebay dev`: a watch loop for pack development, with an in-process host.
 //!
-//! Saving a file rebuilds and activates the pack, resends the last *fixture*, which is a file with a sample input, and
-//! prints what its runs do. If the build fails, the previous *generation*, or installed version, stays active.
-//! [`DevState`] makes the decisions; this module runs the event loop and performs the I/O.
+//! Saving a file rebuilds and activates the pack, resends the last fixture, and prints what its runs do. If the build
+//! fails, the previous generation stays active. [`DevState`] makes the decisions; this module runs the event loop and
+//! performs the I/O.
 
 mod build;
 mod deliver;

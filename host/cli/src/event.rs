@@ -1,8 +1,4 @@
 //! `forebay event`: inspects, prioritizes and verifies events.
-//!
-//! An *event* is the stored record of a webhook, a schedule's tick, a flow's input or a *signal*. A signal starts no
-//! flow, but ends the wait of a run. The *dedup key* identifies a webhook that its provider sends again, and the
-//! *anomalies* say how it differs from what its route expects.
 
 mod fixture;
 mod parked;
@@ -162,7 +158,7 @@ fn format_event(event: &api::EventDetail) -> String {
         );
     }
     text.push_str(&format_headers_and_body(&event.headers, &event.body));
-    // A *variant* is a duplicate that has the event's dedup key, but differs from it. It is stored, but never run.
+    // A variant is stored, but never run.
     for variant in &event.variants {
         let fields = format_fields(&[
             ("variant", Some(&variant.received_at)),

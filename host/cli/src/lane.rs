@@ -1,11 +1,10 @@
 //! `forebay lane`: inspects, pauses, closes and resumes Destination Lanes.
 //!
-//! A *lane* is one tenant's queue of messages to one destination. Its *gate* is the operator's setting: open, paused or
-//! closed. Its *circuit* is a circuit breaker, which the host trips when the destination keeps failing. A *gap* is the
-//! time for which a ready lane has waited for service, and the configuration's `[envelope]` sets a bound on it.
+//! A lane's *circuit* is a circuit breaker, which the host trips when the destination keeps failing. The
+//! configuration's `[envelope]` sets a bound on a lane's service gap.
 //!
-//! Lanes belong to *shards*, the partitions of the pending messages, and a host can list only the lanes of the shards
-//! that it owns. Gates are in the database, so every host lists all of them.
+//! A host can list only the lanes of the shards that it owns. Gates are in the database, so every host lists all of
+//! them.
 
 use std::fmt::Write;
 use std::str::FromStr;
@@ -195,8 +194,7 @@ fn eligible_from(lane: &api::LaneView) -> Option<String> {
 
 /// Formats the longest waits of lanes, and whether they have met their bounds.
 ///
-/// *Discovery* is the time that the shard takes to notice that a lane is ready, which comes before the gap. The bounds
-/// are promised only for a load within the envelope, so the last column says how the load has exceeded that.
+/// The bounds are promised only for a load within the envelope, so the last column says how the load has exceeded that.
 fn gap_table(api::ServiceGaps { envelope, items }: &api::ServiceGaps) -> String {
     let mut table = Table::new(["LONGEST GAP", "DISCOVERY", "LANE", "SHARD", "FROM", "CLAIMS", "BOUNDS", "LOAD"]);
     for window in items {

@@ -1,8 +1,6 @@
 //! `forebay message`: sends, inspects, cancels, reschedules, redrives and resolves messages.
 //!
-//! A *message* is an outgoing request that the host queues and delivers. *Redriving* sends a failed one again. A
-//! message is *uncertain* if the receiver may or may not have processed it, and *resolving* it records which is the
-//! case.
+//! *Resolving* an uncertain message records whether the receiver has processed it.
 
 mod send;
 
@@ -259,8 +257,7 @@ fn format_attempts(attempts: &[api::Attempt]) -> String {
 fn format_message(api::DiagnosedMessage { message, diagnosis }: api::DiagnosedMessage) -> String {
     let diagnosis = diagnosis.as_ref();
     let summary = &message.summary;
-    // An *action* is a message that a pack has addressed to itself, such as a timer. When it is due, it is *handed off*
-    // as a run instead of being sent.
+    // When an action is due, it is handed off as a run instead of being sent.
     let action = message.action.as_ref();
     let uncertain = format!("{} with an unknown outcome", plural(message.uncertain_attempts, "attempt"));
     let mut text = format_fields(&[

@@ -3,7 +3,7 @@
 //! Works on a shared database, or on a data directory that is not in use. With `--to`, it moves the latter to a server.
 //!
 //! Every stored event should have a run in the queue, and one that has none is *uncovered*. The *counters* cache the
-//! number of rows in each state. *Blobs* are large response bodies, which are kept outside the database.
+//! number of rows in each state.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -139,8 +139,7 @@ async fn move_to(args: &StoreArguments, target: Option<DatabaseUrl>) -> Result<(
              or cancel the runs that need them"
         ));
     }
-    // A *shard* is a partition of the pending messages that only one host sends from. The move keeps the number of
-    // shards, which may be too small for several hosts.
+    // The move keeps the number of shards, which may be too small for several hosts.
     if shards < store::SERVER_SHARDS_DEFAULT {
         steps.push(format!(
             "only {} can send messages: before you start more, run `forebay shard resize {}` on the new database",

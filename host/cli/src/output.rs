@@ -100,7 +100,7 @@ pub(super) fn format_headers_and_body(headers: &[api::HeaderValue], body: &api::
     text
 }
 
-/// Formats a generation, which is an installed version of a pack, as `orders@3`.
+/// Formats a generation as `orders@3`.
 pub(super) fn format_generation(pack: &PackName, number: GenerationNumber) -> String {
     format!("{pack}@{number}")
 }

@@ -1,7 +1,6 @@
 //! `forebay pack`: creates, builds, tests and rolls out packs.
 //!
-//! A *pack* is a connector in one file. Installing it on a host creates a numbered, immutable *generation*, such as
-//! `orders@3`. This module dispatches the subcommands, and has the helpers that they share.
+//! This module dispatches the subcommands, and has the helpers that they share.
 
 mod build;
 pub(super) mod diff;

@@ -1,7 +1,6 @@
 //! `forebay record`: inspects and deletes the records of packs, which include the state of their sources.
 //!
-//! A *record* is a value that a pack's flows keep under a key, for one tenant. The *state* of a source, which is the
-//! object that some events are about, is stored as a record of a separate kind.
+//! The state of a source is stored as a record of a separate kind.
 //!
 //! Applications can follow the changes to a pack's records through a *feed*. A deleted record leaves a *tombstone*, a
 //! third kind of record, through which the deletion appears there.

@@ -54,8 +54,7 @@ fn format_routes(Routes { items, .. }: Routes) -> String {
     let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET"]);
     let mut problems = String::new();
     for route in &items {
-        // An *app* is a provider to which tenants connect their accounts. Its route is shared by all tenants, and is
-        // verified with the app's secret instead of a tenant's.
+        // An app's route is shared by all tenants, and is verified with the app's secret instead of a tenant's.
         let secret = route.app.as_ref().map_or_else(|| display_or(&route.secret, NONE), |app| format!("app {app}"));
         table.row([&route.url, &route.pack, &route.verification, &secret]);
         if let Some(url) = &route.connection_url {

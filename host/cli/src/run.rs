@@ -1,8 +1,7 @@
 //! `forebay run`: lists, inspects, starts, signals, cancels, resolves and replays runs.
 //!
-//! A *run* is one whole job, and consists of one or more *executions*. Runs that must execute in order queue in an
-//! *ordering lane*, whose first run is its *head*. A route can have a failed head block its lane, until an operator
-//! deals with it, as by *skipping* it. This module declares the subcommands, and its submodules implement most.
+//! A route can have a failed head block its ordering lane, until an operator deals with it, as by *skipping* it. This
+//! module declares the subcommands, and its submodules implement most.
 
 mod control;
 mod erase;
@@ -139,8 +138,6 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 }
 
 /// Formats the front of a pack's queue. The runs behind a head cannot execute yet, so they are only counted.
-///
-/// A run's *generation* is the version of the pack that it uses, and its *class* is its priority.
 fn format_queue(pack: &PackName, queue: &api::Queue) -> String {
     let mut table = Table::new(["RUN", "GENERATION", "CLASS", "STATUS", "AT", "ATTEMPT", "WHY"]);
     for item in &queue.items {

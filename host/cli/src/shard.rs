@@ -1,9 +1,7 @@
 //! `forebay shard`: checkpoints Delay Shards and changes their number.
 //!
-//! A *Delay Shard* is a partition of the pending messages, which one host owns. The owner keeps a local index of them,
-//! by applying the shard's *feed*, which is its changes in the database in sequence order. A *checkpoint* is a snapshot
-//! of that index, from which another host can take the shard over quickly. Checkpointing goes through the admin API,
-//! whereas resizing needs all hosts to be stopped, and so opens the store directly.
+//! Checkpointing goes through the admin API, whereas resizing needs all hosts to be stopped, and so opens the store
+//! directly.
 
 use clap::{Args, Subcommand};
 use forebay_api as api;

@@ -1,7 +1,7 @@
 //! `forebay status`: counts runs and messages by state, or prints another report on the host.
 //!
-//! A *run* is one job of a flow, a *message* is a queued outgoing request, and *requests* are those whose responses
-//! flows await. The counts normally come from counters in the database, and `--exact` checks those against the rows.
+//! Here, *requests* are the messages whose responses flows await. The counts normally come from counters in the
+//! database, and `--exact` checks those against the rows.
 
 mod retention;
 mod shards;

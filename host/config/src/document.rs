@@ -344,8 +344,7 @@ fn check_tenants(names: Vec<String>, report: &mut Report) -> Vec<TenantName> {
     seen.into_iter().collect()
 }
 
-/// Parses the `shard=weight` entries of `timeline.shard_weights`. A shard is a numbered partition of the pending
-/// messages, and its weight is its share when shards compete to send. If `shards` is unset, the number is the store's,
+/// Parses the `shard=weight` entries of `timeline.shard_weights`. If `shards` is unset, the number is the store's,
 /// which is not known here, so only the maximum is checked.
 fn check_shard_weights(entries: &[String], shards: Option<u16>, report: &mut Report) -> BTreeMap<u16, u32> {
     const KEY: &str = "timeline.shard_weights";

@@ -1,7 +1,4 @@
 //! The `[objects]` section, which says where blobs and checkpoints are stored, and the `[checkpoints]` section.
-//!
-//! A *blob* is a response body that is too large for the database. A *checkpoint* is a snapshot of a Delay Shard's
-//! index of pending messages, from which another host can take the shard over quickly.
 
 use std::collections::HashSet;
 use std::path::PathBuf;

@@ -2,11 +2,6 @@
 //!
 //! In `section!`, each field is followed by its default. The doc comments are user documentation: they become the
 //! descriptions in the JSON Schema and in `docs/reference/configuration.md`.
-//!
-//! A *Delay Shard* is a partition of the pending outgoing messages, which one host owns under a lease. In it, a *lane*
-//! is the queue of one tenant's messages to one destination, and each message in flight takes a *permit*. A *guest* is
-//! a pack's code in its sandbox. Its *steps*, such as requests, are recorded in a *journal*, from which a run that was
-//! dropped from memory is rebuilt by executing its code again.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -233,9 +228,8 @@ impl EnvelopeConfig {
             latency_ms: self.latency_ms,
             permits_per_tenant: self.permits_per_tenant,
         };
-        // The service gap is a ready lane's wait until its next attempt is recorded as starting (its Publish
-        // Admission). A tenant's lanes take turns with its permits, each for as long as a request takes, so no lower
-        // bound could be met.
+        // A tenant's lanes take turns with its permits, each for as long as a request takes, so no lower bound could be
+        // met.
         let least_ms = load.service_gap_ms();
         let service_gap_ms = self.service_gap_ms.unwrap_or(least_ms);
         if service_gap_ms < least_ms {

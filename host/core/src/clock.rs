@@ -281,8 +281,8 @@ impl ClockJumps {
             }
             return;
         }
-        // Records, the values that packs store, expire by the host's clock. If both clocks have made the jump, the
-        // host's must therefore wait until the store has accepted it, which shifts their expiry times too.
+        // Records expire by the host's clock. If both clocks have made the jump, the host's must therefore wait until
+        // the store has accepted it, which shifts their expiry times too.
         if self.store_clock.is_some() && self.is_joint_jump() {
             return;
         }

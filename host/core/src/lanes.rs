@@ -1,12 +1,10 @@
 //! Fair scheduling and admission control, as pure state machines.
 //!
 //! The timeline and the publisher use them to decide which message is sent next, and the claim scheduler to decide
-//! which run executes next. A *lane* is a Destination Lane, which queues one tenant's messages to one destination. A
-//! *shard* is a partition of the pending messages, and has one owning host.
+//! which run executes next. Here, a lane is a [Destination Lane](crate::model::destination_lane).
 //!
 //! An [endpoint](crate::model::destination_lane::EndpointName) can have many lanes: *ordered* ones, which send one
-//! message at a time, and unordered ones. An *executor* runs one flow at a time, and a *queue class* is a run's
-//! priority. A *work class* is a category of a shard's own work, such as expiring messages.
+//! message at a time, and unordered ones.
 //!
 //! - [`Drr`] (deficit round robin) shares service over a tree of weighted keys; [`FairShare`] applies it to executors.
 //! - [`PermitAllocator`] shares the in-flight limits of a host and its shards between tenants and destinations.

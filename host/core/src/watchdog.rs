@@ -41,9 +41,8 @@ pub enum Stage {
     Leases,
     /// A run is waiting, although all its steps have finished.
     Steps,
-    // Pending messages are partitioned into shards, each of which one host owns. A new message starts in the outbox
-    // table. The owner *sequences* it, which gives it a position in the shard's *feed* of changed rows. It then applies
-    // the feed to its local *index*, from which it picks the due messages to send.
+    // A new message starts in the outbox table. The owner sequences it, which gives it a position in the shard's feed.
+    // It then applies the feed to its local index, from which it picks the due messages to send.
     /// A shard has no owner.
     Shards,
     /// Messages are in the outbox, but are not sequenced.

@@ -1,4 +1,4 @@
-//! The generations, or installed versions of packs, whose code is loaded on this host.
+//! The generations whose code is loaded on this host.
 //!
 //! The supervisor, which keeps a host in line with the installed packs, adds and removes them. Executors look up a
 //! run's code here, and schedulers take from the queue only the runs of generations that are present.

@@ -1,8 +1,7 @@
 //! The legacy constructor of a [`WorkItemService`], for custom claim services and Event loaders (OWN-9).
 //!
-//! A *WorkItem* is a run's row in the queue, and an *Event* is its stored input. A program that embeds Forebay can
-//! supply its own code for claiming the former and loading the latter. The host's own claims are *distributed*: any
-//! number of hosts may claim at once, and a compare-and-swap on each row decides.
+//! A program that embeds Forebay can supply its own code for claiming WorkItems and loading Events. The host's own
+//! claims are *distributed*: any number of hosts may claim at once, and a compare-and-swap on each row decides.
 //!
 //! A custom service may be older than that, so it is assumed to rely on being its pack's only claimer. Each of its
 //! claims is therefore preceded by a hook that acquires or renews the pack's *scheduler lease*, which only one host

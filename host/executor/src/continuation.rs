@@ -1,12 +1,10 @@
 //! Lets a resident run go on with the responses to its steps, without being claimed from the queue (STP-10).
 //!
-//! A *step* is an operation that a flow awaits, such as a request, and the *journal* is the stored record of a run's
-//! steps. The *guest* is the flow's code in its sandbox, and executes only while it has one of the pack's *slots*.
+//! A guest executes only while it has one of the pack's slots.
 //!
-//! A run is *resident* while its guest stays in memory. An [`Answer`] is a response that is not recorded yet. The first
-//! answer that the publisher offers starts a task here, which waits for a slot and executes the guest. One transaction
-//! then records the answers together with the run's next steps, or with its result. Guests have no side effects, so it
-//! does no harm if that transaction does not apply.
+//! An [`Answer`] is a response that is not recorded yet. The first answer that the publisher offers starts a task here,
+//! which waits for a slot and executes the guest. One transaction then records the answers together with the run's next
+//! steps, or with its result. Guests have no side effects, so it does no harm if that transaction does not apply.
 //!
 //! Whenever the run cannot get that far, it calls [`Answer::record_without_run`] and waits for a claim.
 //! `publisher::step_path` lists these cases. A guest that has already seen such an answer is *ahead* of its journal. It

@@ -1,18 +1,14 @@
 //! Connects one execution of a flow to its journal and its source's state, and decides what it commits.
 //!
-//! A *source* is the object that an event is about, and its *state* is a value that a pack keeps for it. The *guest* is
-//! the flow's code in its sandbox, and a *step* is an operation that it awaits, such as a request or a sleep. A *batch
-//! read* fetches data from a provider before the flow starts. Methods that execute the guest take an `OccupiedSlot`, as
-//! proof that the caller has one of the pack's executors.
+//! Methods that execute the guest take an `OccupiedSlot`, as proof that the caller has one of the pack's executors.
 //!
 //! `runner` and `rerun` create a [`Start`], which runs the guest up to its first await and becomes an [`Execution`].
-//! Each stretch between two awaits is a *segment*. When the guest can go no further, [`Execution::conclude`] returns
-//! either a *suspension*, which stores the new steps, or the flow's result.
+//! When the guest can go no further, [`Execution::conclude`] returns either a *suspension*, which stores the new steps,
+//! or the flow's result.
 //!
-//! The *journal* holds the run's steps and their outcomes. A guest that is no longer in memory is rebuilt by a *journal
-//! replay*, which executes the flow from the start with those outcomes. The first suspension also records the state,
-//! settings and batch reads that the flow saw, so that only a guest's own fault can make it diverge. An operator's
-//! replay is different: it is a new execution, which *inherits* steps from an earlier one.
+//! The first suspension also records the state, settings and batch reads that the flow saw, so that only a guest's own
+//! fault can make a journal replay diverge. An operator's replay is different: it is a new execution, which inherits
+//! steps from an earlier one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,8 +146,7 @@ impl Start {
         let is_resumed = input.journal.input.is_some();
         let amendments = std::mem::take(&mut input.journal.amendments);
         // The row says that there is a journal, but no step was loaded. Running without a recorded step would send it
-        // again. Only a *drain*, which moves a run to another version of its pack, can remove all steps, and it leaves
-        // `start_times` behind.
+        // again. Only a drain can remove all steps, and it leaves `start_times` behind.
         if item.journal_bytes > 0 && page.is_empty() && amendments.start_times.is_none() {
             return Err(Failure::new(FailureClass::Host, "the journal is incomplete"));
         }

@@ -1,13 +1,11 @@
 //! A pack's executors, which take claimed rows through loading (`loader`), running (`runner`) and recording (`finish`).
 //!
-//! A *slot* is the right to execute one flow at a time. An *Event* is a run's stored input, and its *source* is the
-//! object that it is about. An *ordering lane* is a queue of runs that must execute in order, such as those of one
-//! source. A *batch read* fetches data from a provider before flows start, in one request for several rows.
+//! A *slot* is the right to execute one flow at a time.
 //!
 //! The pack's scheduler calls [`Executors::dispatch`] with the queue rows that it has claimed. A slot can then take on
 //! further work without a claim, in three ways. In a *streak*, it executes the *followers* of its row in the same
 //! ordering lane, and commits them together. In a *handoff*, the row's commit also claims the next row of the same
-//! source. In a *continuation*, a run that is still in memory (*resident*) goes on when the response to a step arrives.
+//! source. In a *continuation*, a resident run goes on when the response to a step arrives.
 //!
 //! Most bodies are small and memory is usually available. On the fast path, each row reserves enough for a small body
 //! and one query loads all their Events. For rows that are larger or got no permit, the sizes are queried first and the
@@ -105,7 +103,7 @@ pub struct Executors {
 struct Shared {
     deps: Arc<ExecutorDeps>,
     slots: Slots,
-    /// How the tenants share the slots of each *shape*, which is the set of priorities that a slot accepts and prefers.
+    /// How the tenants share the slots of each shape.
     shares: [TenantShares; Shape::COUNT],
     overdraft_shares: TenantShares,
     /// Memory for loaded bodies, in bytes.
@@ -232,8 +230,7 @@ impl Executors {
 
     /// Returns the generations whose runs can be executed: the loaded ones, or none while a seed key is missing (RND-4).
     ///
-    /// A *generation* is an installed version of the pack. Without its seed key, a run could not draw the same random
-    /// values on every host.
+    /// Without its seed key, a run could not draw the same random values on every host.
     pub fn generations(&self) -> Vec<GenerationNumber> {
         if !self.shared.deps.resources.has_seed_keys() {
             return Vec::new();
@@ -271,9 +268,8 @@ impl Executors {
         *self.shared.limiter.write() = Box::new(limiter);
     }
 
-    /// Sets the *drain budget*, the operator's limit on the rows that are processed at once. The scheduler applies it
-    /// to claims, and this extends it to the runs that continue without a claim (PRS-2). `denials` counts the runs that
-    /// have to wait for it.
+    /// Sets the drain budget. The scheduler applies it to claims, and this extends it to the runs that continue without
+    /// a claim (PRS-2). `denials` counts the runs that have to wait for it.
     pub fn set_budget(&self, rows: Option<NonZeroU32>, denials: metrics::Counter) {
         self.shared.runner.occupancy.set_budget(rows, denials);
     }
@@ -355,7 +351,7 @@ fn continue_run(shared: Weak<Shared>) -> Continue<LiveRun> {
 
 impl Shared {
     /// Executes a row from where its resident guest waits. If that guest is of no use, a new one is started, and
-    /// catches up by replaying the journal, which is the record of the run's steps.
+    /// catches up by replaying the journal.
     async fn resume(self: Arc<Self>, row: ClaimedRow, resident: Arc<Resident<LiveRun>>) {
         let mut guard = tokio::select! {
             biased;

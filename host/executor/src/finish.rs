@@ -1,8 +1,7 @@
 //! Records the outcome of an execution, and sends the steps that its commit has admitted.
 //!
-//! A *step* is an operation that a flow awaits, and the *journal* records a run's steps. A new request can get a
-//! *permit* from its Destination Lane, the tenant's queue for that destination. The commit then *admits* it, which
-//! records the start of its first attempt, so that it is sent without being queued.
+//! A new request can get a permit from its Destination Lane. The commit then admits it, so that it is sent without
+//! being queued.
 //!
 //! The outcome may be a result, a failure or a suspension, and the store's request that records it is a *finish*. Every
 //! execution ends in [`Recorder::keep_and_commit`], which also keeps a suspended guest in memory. The commit needs an
@@ -17,9 +16,9 @@
 //! | A failed commit is repeated | while the lease is valid | only if it may have applied |
 //! | If nothing is recorded, the guest | is evicted | stays, ahead of its journal |
 //!
-//! The *slot* is the executor that the run occupies. In a *handoff*, the commit also claims the next row of the same
-//! source, the object that the events are about, for that slot. An answer is *withdrawn* if the run takes so long that
-//! the publisher records it instead. A guest is *ahead* of its journal if it has seen answers that may not be stored.
+//! In a handoff, the commit also claims the next row of the same source for that slot. An answer is *withdrawn* if the
+//! run takes so long that the publisher records it instead. A guest is *ahead* of its journal if it has seen answers
+//! that may not be stored.
 //!
 //! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `NotRecorded` is ambiguous:
 //! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
@@ -78,7 +77,7 @@ pub(super) fn commit_delay_max(execution: Option<&Execution>) -> Duration {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RecordResult {
     /// The outcome is durable, along with those of this many followers. These are the later items of its ordering lane,
-    /// a queue of runs that execute in order, which ran in the same slot as a *streak*.
+    /// which ran in the same slot as a streak.
     ///
     /// The store may have failed or postponed the last of these items instead, so that it cannot change the state of
     /// another account than the one it began with (APP-26). The metrics then count it as `overruled`.

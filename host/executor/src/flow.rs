@@ -1,6 +1,6 @@
-//! The [`Flow`] trait: the code of one installed version of a pack, as the executors call it.
+//! The [`Flow`] trait: the code of one generation, as the executors call it.
 //!
-//! It is implemented by loaded *guests*, which are packs' code in the sandbox, and by a native flow that does nothing.
+//! It is implemented by loaded guests, and by a native flow that does nothing.
 //!
 //! A pack with *readers* has data fetched before its flow runs. For each event, `prepare` names the keys that it needs.
 //! The host collects the keys of several events, and makes one request for them, which `encode_read` builds and whose
@@ -17,8 +17,7 @@ use forebay_wasm::{
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 
-/// The entry points of one generation, or installed version, of a pack. The executor drops any call that outlives its
-/// deadline.
+/// The entry points of one generation. The executor drops any call that outlives its deadline.
 pub trait Flow: Send + Sync {
     /// Returns the pack's manifest.
     fn manifest(&self) -> &Arc<Manifest>;
@@ -67,8 +66,8 @@ pub trait Flow: Send + Sync {
         ready(Err(no_reader(reader))).boxed()
     }
 
-    /// Runs the flow until it finishes or first awaits a step, such as a request or a sleep. In the latter case, the
-    /// `Segment` holds the suspended guest, through which the flow is resumed.
+    /// Runs the flow until it finishes or first awaits a step. In the latter case, the `Segment` holds the suspended
+    /// guest, through which the flow is resumed.
     fn run<'a>(
         &'a self,
         invocation: Invocation<'a>,

@@ -1,10 +1,6 @@
 //! What one execution of a flow starts from: its Event, its source's state and the head of its journal.
 //!
-//! The *Event* is the run's stored input, such as a webhook. Its *source* is the object that it is about, for which a
-//! pack can keep a *state*. The *journal* records the steps that the run has taken so far.
-//!
-//! `loader` reads these for claimed rows. A run that a timer has started also has an *action*, which is the timer's
-//! stored message.
+//! `loader` reads these for claimed rows. A run that a timer has started also has an action.
 
 use bytes::Bytes;
 use forebay_core::model::event::Event;

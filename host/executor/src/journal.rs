@@ -1,4 +1,4 @@
-//! Reads a run's *journal*, its recorded steps and their outcomes, from the store.
+//! Reads a run's journal from the store.
 //!
 //! A new *guest*, which is an instance of the flow's code, reads it page by page through [`JournalSource`], to *replay*
 //! what the run has done so far. A *resident* run, whose guest has stayed in memory, only needs what has changed: the

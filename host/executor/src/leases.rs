@@ -3,8 +3,8 @@
 //! A lease is measured on the monotonic clock from *before* the request that granted it was sent. The host therefore
 //! always stops working on a row before the store would let another host reclaim it.
 //!
-//! Each claim of a row increments its *epoch*. A host can claim a row again while its earlier execution is still
-//! ending, so a guard or a renewal applies only to the lease with its own epoch.
+//! A host can claim a row again while its earlier execution is still ending, so a guard or a renewal applies only to
+//! the lease with its own epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

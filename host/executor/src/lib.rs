@@ -4,9 +4,7 @@
 //! and registers its lease for renewal in one step. The row then runs as a task on the guest runtime, where CPU-bound
 //! guests cannot starve intake or the timeline.
 //!
-//! A *guest* is the pack's sandboxed code. Its `prepare` function names the data to look up in advance, and `run` is
-//! the flow itself. A *step* is an operation that the host carries out and records for the flow, such as a request or a
-//! sleep, and the run's *journal* lists these steps with their outcomes.
+//! A guest's `prepare` function names the data to look up in advance, and `run` is the flow itself.
 //!
 //! ```text
 //!  claimed rows ──dispatch──> body permit ──> load Events ──> prepare ──> run ──> free slot ──> durable finish
@@ -15,9 +13,9 @@
 //! ```
 //!
 //! A run that awaits a step gives up its slot and its lease. Its guest may stay in memory (`residents`), and goes on
-//! when the response arrives (`continuation`) or when the run is claimed again. Otherwise it needs a *journal replay*:
-//! a new guest executes it from the start, and gets the stored outcomes of its steps from the journal. An operator's
-//! replay, in contrast, creates a new execution (`store::queue::replay`).
+//! when the response arrives (`continuation`) or when the run is claimed again. Otherwise it needs a [journal
+//! replay](forebay_core::model::journal). An operator's replay, in contrast, creates a new execution
+//! (`store::queue::replay`).
 //!
 //! `publisher::step_path` has the states of a step, from its request to its recorded response. In this crate, `durable`
 //! turns a guest's new steps into a suspension, `finish` asks for their permits and commits them, and `continuation`
@@ -25,8 +23,8 @@
 //!
 //! Invariants:
 //! - This crate never polls the queue. Rows arrive through [`Executors::dispatch`]. A slot may go on to later items of
-//!   the same ordering lane, a queue of runs that execute one after another, which saves them a claim of their own
-//!   (see `executors`). It does so only while the host's load would allow the scheduler to claim.
+//!   the same ordering lane, which saves them a claim of their own (see `executors`). It does so only while the host's
+//!   load would allow the scheduler to claim.
 //! - Every call of a guest needs an `OccupiedSlot`, however its run came to execute (`occupancy`).
 //! - A row is finished exactly once, or not at all if its lease is lost. Its slot is always released, even on panic.
 //! - An Event is loaded only after memory is reserved for its body. The lease is renewed while the row waits.

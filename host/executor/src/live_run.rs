@@ -1,12 +1,11 @@
 //! A run whose guest stays in memory while it waits for steps, and the host's set of such *resident* runs.
 //!
-//! A guest executes in *segments*, from one await to the next. Between two of them, `finish` puts the run into the
-//! cache in `residents`, which decides whether it fits. A step's response (`continuation`) or a claim (`executors`)
-//! takes it out again. A run that is not kept needs a *journal replay*: a new guest executes the flow from the start,
-//! and gets the outcomes of its steps from the *journal* in the store.
+//! Between two segments, `finish` puts the run into the cache in `residents`, which decides whether it fits. A step's
+//! response (`continuation`) or a claim (`executors`) takes it out again. A run that is not kept needs a journal
+//! replay.
 //!
-//! An *answer* is the response to a step, which the publisher (the sender of requests) offers to the run before it is
-//! stored. The run can then store it in one commit with its next steps.
+//! An *answer* is the response to a step, which the publisher offers to the run before it is stored. The run can then
+//! store it in one commit with its next steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -80,8 +79,7 @@ impl Residents {
 /// What a suspending run waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// None of its new steps could be sent at once, so all of them wait in their lanes, the queues to their
-    /// destinations.
+    /// None of its new steps could be sent at once, so all of them wait in their lanes.
     InQueue,
     /// Anything else, such as a request in flight.
     UnderWay,

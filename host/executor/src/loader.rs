@@ -1,7 +1,7 @@
 //! Reads the inputs of claimed work items from the store, retrying transient failures.
 //!
 //! `executors` calls this for each batch of claimed rows. An input consists of the Event, the state of its source, the
-//! first page of the run's journal and, if a timer has started the run, the timer's message, called its *action*.
+//! first page of the run's journal and, if a timer has started the run, its action.
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -63,9 +63,8 @@ impl InputLoader {
 
     /// Returns up to `limit` of the items behind each head in its ordering lane, or an empty list if the query fails.
     ///
-    /// An ordering lane is a queue of runs that execute one after another, and only its first item, the *head*, is
-    /// claimed. The head's executor may go on to these *followers* to save their claims, so it can also do without
-    /// them.
+    /// Only the head of an ordering lane is claimed. The head's executor may go on to these followers to save their
+    /// claims, so it can also do without them.
     pub(super) async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Vec<Vec<Follower>> {
         let query = AssertUnwindSafe(self.deps.service.repository.work().followers(heads, limit));
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
@@ -100,8 +99,8 @@ impl InputLoader {
             FlowQuery { timers: actions.values().map(|action| action.id).collect(), ..FlowQuery::default() };
         for item in items {
             let Some(event) = events.get(&item.event_id) else { continue };
-            // A source is the object that an event is about. Its state is read only if the pack keeps state. If this
-            // version of the pack is not loaded, that is unknown, and it may be loaded by the time the item runs.
+            // A source's state is read only if the pack keeps state. If this version of the pack is not loaded, that is
+            // unknown, and it may be loaded by the time the item runs.
             if generations.get(pack, item.generation).is_none_or(|flow| flow.manifest().state.is_some())
                 && let Some(source) = RecordId::state_of(event, &item.accounts)
             {

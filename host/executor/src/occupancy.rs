@@ -1,7 +1,7 @@
 //! Limits how many runs of a pack execute at once. Every call of a guest needs an [`OccupiedSlot`] from here (SCH-6).
 //!
-//! An occupied slot counts against the run's queue class, against its tenant's share (SHR-6), and against the *drain
-//! budget*, which is the operator's limit `inbound.max_processing_rows`.
+//! An occupied slot counts against the run's queue class, against its tenant's share (SHR-6), and against the drain
+//! budget (`inbound.max_processing_rows`).
 //!
 //! The scheduler only *reserves* slots for the rows that it claims (`slots`). This second count exists because runs
 //! also execute without a claim, as when a run that is still in memory continues with the response to a step. Such a
@@ -79,8 +79,8 @@ impl Occupancy {
         self.budget.read().is_some()
     }
 
-    /// Waits for a slot for `item`. `admitted` are the queue classes (priorities) that the runs of its pack can have,
-    /// which are limited separately only if the pack mixes bulk with other work. Cancel safe.
+    /// Waits for a slot for `item`. `admitted` are the queue classes that the runs of its pack can have, which are
+    /// limited separately only if the pack mixes bulk with other work. Cancel safe.
     pub(super) async fn occupy(
         &self,
         item: &ClaimedWorkItem,

@@ -94,7 +94,7 @@ pub(super) fn failure_disposition(
     }
 }
 
-/// A route's policy for the ordering lanes of its events, which are queues of runs that execute one after another.
+/// A route's policy for the ordering lanes of its events.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RouteLanePolicy {
     /// Whether a run that fails blocks the runs behind it.

@@ -13,10 +13,9 @@
 //! A preview and an exported fixture are *playbacks* of a past run. With each outcome and each timer, they also tell
 //! the guest what time that run saw, so it does not matter how long the host postponed the original requests.
 //!
-//! A run's *journal* lists its steps and their outcomes. A guest that is not in memory is rebuilt by a *journal
-//! replay*, which executes it from the start with those outcomes. Its *timer* is the timeout with which it awaits its
-//! steps, unlike `RunInput::timer`, which is a named timer that has started the run. *Reads* are the lookups that the
-//! guest's `prepare` function asks for before the flow starts.
+//! A guest's *timer* is the timeout with which it awaits its steps, unlike `RunInput::timer`, which is a named timer
+//! that has started the run. *Reads* are the lookups that the guest's `prepare` function asks for before the flow
+//! starts.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -71,7 +70,7 @@ pub struct RunInput {
     pub attempt: u32,
     /// The secret from which the run's random values and idempotency keys derive.
     pub seed: RandomSeed,
-    /// The stored state of the source, the object that the event is about, when the run started.
+    /// The stored state of the source when the run started.
     pub state: Option<Bytes>,
     /// The tenant's settings when the run started.
     pub settings: Option<Arc<Settings>>,

@@ -2,8 +2,6 @@
 //!
 //! `executors` creates one for each WorkItem that the scheduler has claimed. Dropping it stops the renewal of its lease
 //! and frees its slot and its memory.
-//!
-//! An *ordering lane* is a queue of runs that execute one after another, such as those about one object (a *source*).
 
 use std::time::Duration;
 

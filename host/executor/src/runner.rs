@@ -1,12 +1,10 @@
 //! Runs one loaded item through its flow, and decides what to record.
 //!
-//! `executors` calls [`FlowRunner::execute`] for a claimed row, and `continuation` calls it for a *resident* run, whose
-//! guest is still in memory, when the responses to its steps have arrived. The guest executes until it ends or has to
-//! wait. The result is a [`Disposition`], which the caller commits through `finish`.
+//! `executors` calls [`FlowRunner::execute`] for a claimed row, and `continuation` calls it for a resident run, when
+//! the responses to its steps have arrived. The guest executes until it ends or has to wait. The result is a
+//! [`Disposition`], which the caller commits through `finish`.
 //!
-//! A flow's *steps* are the operations that the host carries out for it, and are recorded in its *journal*. Before it
-//! starts, its `prepare` function names the *reads*, which are lookups that several events can share. An *ordering
-//! lane* is a queue of runs that execute one after another. A *generation* is an installed version of a pack.
+//! Before a flow starts, its `prepare` function names the reads, which are lookups that several events can share.
 
 use std::borrow::Cow;
 use std::panic::AssertUnwindSafe;
@@ -251,7 +249,7 @@ impl FlowRunner {
     }
 
     /// Returns the names of the apps that the pack of `item` may use: those in its manifest, and the credentials of its
-    /// destinations. An *app* defines how tenants connect their accounts at one provider.
+    /// destinations.
     fn pack_apps(&self, item: &ClaimedWorkItem) -> Vec<CredentialName> {
         let Some(flow) = self.deps.generations.get(&self.deps.pack, item.generation) else { return Vec::new() };
         let manifest = flow.manifest();

@@ -3,9 +3,8 @@
 //! Normally the store does both. The traits exist so that `compat` can substitute a custom claim service or Event
 //! loader.
 //!
-//! A WorkItem is the queue row of an execution, and a *pool* is one pack's scheduler and executors. A claim can be
-//! *fresh* (it takes any claimable rows), *stale-only* (only rows whose lease has expired) or *targeted* (one given
-//! row).
+//! A claim can be *fresh* (it takes any claimable rows), *stale-only* (only rows whose lease has expired) or *targeted*
+//! (one given row).
 
 use std::sync::Arc;
 

@@ -4,9 +4,9 @@
 //! that new executions do not wait for the disk. If no such permit is free, the row keeps its slot, which applies
 //! backpressure to claims. Both are released on drop, even on panic, and every release notifies the waiters.
 //!
-//! A slot's *shape* says which queue classes (priorities) it serves, and the *layout* says how many slots each shape
-//! has. A slot keeps the shape it was reserved for until it is released. A reservation never exceeds the current
-//! layout's count for its shape, but the layout may change while slots are in use.
+//! The *layout* says how many slots each shape has. A slot keeps the shape it was reserved for until it is released. A
+//! reservation never exceeds the current layout's count for its shape, but the layout may change while slots are in
+//! use.
 //!
 //! Slow flows must not keep other tenants waiting (SHR-6). A host with several tenants therefore has a second set of
 //! slots of the same size, the *overdraft* slots. They have no shape, and are only for tenants that are below their

@@ -1,9 +1,9 @@
 //! Streaks: several consecutive items of an ordering lane, executed in one slot and recorded in one commit (CLM-11).
 //!
-//! An ordering lane is a queue of runs that execute one after another, and only its first item, the *head*, can be
-//! claimed. Without streaks, every item would wait for two commits: its predecessor's finish and its own claim. The
-//! executor of the head therefore goes on to the items behind it, its *followers*. They stay blocked in the store, so
-//! an unrecorded streak leaves no trace. Guests have no side effects, so a discarded execution is harmless.
+//! Only the head of an ordering lane can be claimed. Without streaks, every item would wait for two commits: its
+//! predecessor's finish and its own claim. The executor of the head therefore goes on to the items behind it, its
+//! *followers*. They stay blocked in the store, so an unrecorded streak leaves no trace. Guests have no side effects,
+//! so a discarded execution is harmless.
 //!
 //! A streak ends at the first item that is not done or changes a timer, or when it has delayed the head's commit for
 //! long enough.
@@ -58,13 +58,13 @@ impl Streak {
         self.output_bytes += previous.changes().map_or(0, FlowChanges::bytes);
         self.output_bytes += previous.messages().iter().map(|message| message.body.len()).sum::<usize>();
         if let Some(changes) = previous.changes() {
-            // A successor is a new execution in which the flow continues. It takes this item's place at the head of the
-            // ordering lane, so the followers must go on waiting.
+            // A successor takes this item's place at the head of the ordering lane, so the followers must go on
+            // waiting.
             if !changes.timers.is_empty() || changes.has_successor() {
                 return None;
             }
-            // A pack can keep state for each source, the object that an event is about. The followers loaded theirs
-            // before this item changed it, and the change is not in the store yet.
+            // A pack can keep state for each source. The followers loaded theirs before this item changed it, and the
+            // change is not in the store yet.
             if let Some((source, state)) = &changes.state {
                 let has_source = |input: &Input| input.event.source_key.as_ref() == Some(&source.key);
                 // Only the store can tell whether a run of another scope sees the change.

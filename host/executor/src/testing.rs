@@ -156,7 +156,7 @@ impl Harness {
         RawConnection::open_dir(&self.directory().join("data")).await
     }
 
-    /// Installs a new generation (version of the pack) and uses it for subsequent enqueues and loads.
+    /// Installs a new generation and uses it for subsequent enqueues and loads.
     pub async fn install_next_generation(&mut self) {
         self.generation = self.fixture.install(u8::try_from(self.generation.0 + 1).unwrap()).await.number;
     }
@@ -187,8 +187,8 @@ impl Harness {
     pub fn deps(&self, options: ExecuteOptions) -> ExecutorDeps {
         ExecutorDeps {
             residents: Residents::new(ResidencyOptions::default(), self.env.clone()),
-            // A host can send a flow's request at once only if it owns the request's shard (partition of the pending
-            // messages). This one owns none, so every request is queued as a message.
+            // A host can send a flow's request at once only if it owns the request's shard. This one owns none, so
+            // every request is queued as a message.
             lanes: StepLanes::new([], self.store.clone()),
             resources: Arc::clone(self.tenants.resources()),
             pack: pack(),

@@ -9,12 +9,12 @@
 //! | `trace` | The uses of limited resources | The simulation, which checks the limits |
 //!
 //! Work passes between tasks, processes and hosts through the store. The parent of an operation is therefore not the
-//! current span, but the [`TraceContext`] that is stored with its Event or message. An *Event* is the stored record of
-//! what has caused a run, such as a webhook. A *stage* is a child span for one part of an operation.
+//! current span, but the [`TraceContext`] that is stored with its Event or message. A *stage* is a child span for one
+//! part of an operation.
 //!
 //! Invariant: fields are the host's own IDs, configured names, numbers and fixed words, so that no payload or secret
-//! reaches a log or a collector (A13). Log events are never exported, because a guest (a pack's code) can put payload
-//! data in a log line or an error message.
+//! reaches a log or a collector (A13). Log events are never exported, because a guest can put payload data in a log
+//! line or an error message.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -39,8 +39,7 @@ pub fn run_span(run: WorkItemId, owner: Option<(&TenantName, &PackName)>) -> Spa
 }
 
 /// Opens the span in which a message or a step's request is sent or changed. `run` is the run that has caused it.
-/// `lane` names its Destination Lane, the queue of one tenant's messages to one destination, and is omitted only where
-/// that is not known.
+/// `lane` names its Destination Lane, and is omitted only where that is not known.
 pub fn message_span(id: MessageId, lane: Option<(&TenantName, &DestinationName)>, run: Option<WorkItemId>) -> Span {
     let (tenant, destination) = lane.unzip();
     tracing::info_span!(

@@ -1,8 +1,7 @@
 //! Tells the attempts in flight that nobody wants their steps any more: the flow has aborted one (STP-15), its run was
 //! cancelled by force or is being erased (CAN-2), or its tenant was deleted (TEN-6).
 //!
-//! A *step* is a request that a flow makes and waits for. The decision to abort it can be made on any host, so this
-//! polls the store, but only while a step is in flight.
+//! The decision to abort a step can be made on any host, so this polls the store, but only while a step is in flight.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};

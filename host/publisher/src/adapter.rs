@@ -2,9 +2,7 @@
 //!
 //! An adapter only returns the result. It records nothing and is unaware of lanes.
 //!
-//! A message is *admitted* once the store has recorded that its attempt is starting. A *step* is a message whose
-//! response a flow waits for. An `Aborted` result means that nothing was sent, and costs the message none of its
-//! retries.
+//! An `Aborted` result means that nothing was sent, and costs the message none of its retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,8 +53,7 @@ pub(super) trait Adapter: Send + Sync {
         DEFAULT_DEADLINE
     }
 
-    /// Returns `true` if the destination keeps receipts: a database's records of the writes that it has applied, by
-    /// which a repeated write is recognized.
+    /// Returns `true` if the destination keeps receipts.
     fn keeps_receipts(&self) -> bool {
         false
     }
@@ -137,8 +134,8 @@ impl Adapter for HttpDestination {
                 return AttemptReport::for_wrong_account(error, &payload);
             }
             // A message that a tenant has sent to a shared destination with its own token is deliverable only while the
-            // tenant has a *binding* (its own settings) for that destination (ACC-3). Without one, the call below fails
-            // the message for good, so that decision must not rest on a stale copy.
+            // tenant has a binding for that destination (ACC-3). Without one, the call below fails the message for
+            // good, so that decision must not rest on a stale copy.
             if !access.is_bound()
                 && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)
                 && !Box::pin(tenants.confirm_unbound(tenant, &destination.name)).await

@@ -1,7 +1,6 @@
-//! The queue that batches claimed messages for *Publish Admission*, the commit that records the start of an attempt.
+//! The queue that batches claimed messages for Publish Admission.
 //!
-//! A *shard* is a partition of the pending messages, and a *claim* is a message that it has taken from its queue (its
-//! *lane*) to be sent. `Publisher::publish` adds the claims of a shard, and `batch` takes them out.
+//! `Publisher::publish` adds the claims of a shard, and `batch` takes them out.
 //!
 //! A claim already holds its permits, so it waits only for the store. While it is queued it can be recalled, explicitly
 //! or after a timeout, without consuming an attempt.
@@ -66,8 +65,8 @@ pub(super) struct AdmissionQueue {
     calls: Semaphore,
 }
 
-/// One queue per shard and *epoch*, which numbers an acquisition of the shard's lease. The store checks each claim
-/// against the lease that it was made under, so those of different epochs cannot share a batch.
+/// One queue per shard and epoch. The store checks each claim against the lease that it was made under, so those of
+/// different epochs cannot share a batch.
 type LeaseQueues = HashMap<(ShardId, u64), VecDeque<QueuedClaim>>;
 
 struct QueuedClaim {

@@ -2,12 +2,9 @@
 //!
 //! `http` creates an [`Attempt`] for each try at sending a message or a flow's step, and drives it. An attempt consists
 //! of one or more *hops*, because it may follow redirects. A *retrieval* is a hop that only fetches the result of a
-//! write which has already happened, so the attempt must not be repeated for its sake. An attempt that is *refunded*
-//! does not count against the message's retries.
+//! write which has already happened, so the attempt must not be repeated for its sake.
 //!
-//! A *step* is a request whose response a flow waits for, whereas nobody reads the response to a plain message. A hop
-//! is *outside* if it has left the destination's base URL, and then carries no credential. A *blob* is a large body in
-//! the host's object store, and an *attachment* is a range of one that a step sends in its own body.
+//! A flow waits for the response to a step, whereas nobody reads the response to a plain message.
 
 use std::sync::Arc;
 use std::time::Duration;

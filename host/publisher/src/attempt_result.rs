@@ -4,8 +4,6 @@
 //! ([`AttemptReport::decide`]), a health signal for the destination's circuit breaker, and a load signal that adapts
 //! the lane's concurrency limit. An attempt that is *refunded* does not count against the message's retries.
 //! `http::classify` and `sql` say what leads to each result.
-//!
-//! A *lane* queues one tenant's messages to one destination. A *step* is a message whose response a flow waits for.
 
 use std::time::Duration;
 

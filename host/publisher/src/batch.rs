@@ -1,12 +1,9 @@
 //! Publishes the messages that shards have claimed: commits their Publish Admission while their payloads load, and then
 //! makes one attempt for each.
 //!
-//! *Publish Admission* is the durable record that an attempt is starting. A claim is *settled* when its result is
-//! reported to its shard. `Publisher::publish` starts this work, and `step_path` sends a run's direct steps through the
-//! same [`Engine::attempt`].
+//! `Publisher::publish` starts this work, and `step_path` sends a run's direct steps through the same
+//! [`Engine::attempt`].
 //!
-//! A *shard* is a partition of the pending messages, which one host owns under a lease, and queues in *lanes* by tenant
-//! and destination. A *step* is a message whose response a flow waits for, and a *direct* one has skipped the queue.
 //! `latest` is an upper bound on the current time.
 //!
 //! ```text
@@ -304,7 +301,7 @@ impl Engine {
         self.lateness.record(claim.message.lateness);
         let wait = monotonic.saturating_sub(claim.claimed_at);
         self.admission_wait.record(wait);
-        // A *service gap* is how long a lane that could send has waited for the host. It ends here, not at the claim.
+        // The service gap ends here, not at the claim.
         self.service_gaps.record(claim.message.service_gap.total + wait);
         claim.gap.complete();
     }
@@ -538,8 +535,8 @@ impl Engine {
 
 /// Returns `true` if a step was stored under a guarantee that its destination no longer gives (DST-3).
 ///
-/// A write to a database applies exactly once only while that keeps *receipts* of the writes that it has applied. If
-/// they have been turned off since, the step waits instead of risking a duplicate.
+/// A write to a database applies exactly once only while that keeps its receipt. If receipts have been turned off
+/// since, the step waits instead of risking a duplicate.
 fn lacks_capability(claim: &Claim, call: Option<&StepCall>) -> bool {
     call.is_some_and(|call| call.options.receipts.is_some()) && !claim.route.adapter.keeps_receipts()
 }

@@ -3,9 +3,6 @@
 //! To *settle* a claim is to report its result to the shard, which then releases the claim's permits. That happens
 //! exactly once. The settlement is sent on drop, so early returns, panics and cancelled tasks cannot lose it. It
 //! carries the last result that was set.
-//!
-//! A *shard* is a partition of the pending messages, and queues them in *lanes*. *Admission* is the commit that records
-//! the start of an attempt. A *step* is a message whose response a flow waits for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +54,8 @@ pub struct Settlement {
 }
 
 impl Settlement {
-    /// Returns `true` if a *direct* attempt, which sends a step without queueing it, has succeeded. That leaves the
-    /// shard's queues as they were, so it need not look for due or expired messages.
+    /// Returns `true` if a direct attempt has succeeded. That leaves the shard's queues as they were, so it need not
+    /// look for due or expired messages.
     pub fn is_direct_success(&self) -> bool {
         matches!(self.kind, ClaimKind::Direct { .. })
             && matches!(self.result, ClaimResult::Outcome { after: AfterAttempt::Published, .. })

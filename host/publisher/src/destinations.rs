@@ -1,11 +1,11 @@
 //! Registry of a host's destinations.
 //!
-//! A *destination* is an API or receiver that messages are sent to. This merges *configured* ones from the host's
-//! configuration with *stored* ones, which are set through the API and seen by all hosts on the database. A stored
-//! destination is either *owned* by one tenant, or *shared* by all, as the configured ones are.
+//! This merges *configured* destinations from the host's configuration with *stored* ones, which are set through the
+//! API and seen by all hosts on the database. A stored destination is either *owned* by one tenant, or shared by all,
+//! as the configured ones are.
 //!
-//! The *timeline* queues messages in *lanes*, and claims the due ones for the *publisher* to send. A destination's
-//! *ordering* mode decides which lane a message is in, so it is remembered even for a removed or invalid destination.
+//! The timeline queues messages in lanes, and claims the due ones for the publisher to send. A destination's *ordering*
+//! mode decides which lane a message is in, so it is remembered even for a removed or invalid destination.
 //!
 //! Invariants:
 //! - A configured destination overrides a stored one of the same name.
@@ -325,8 +325,7 @@ impl DestinationRegistry {
         }
         let previous = Arc::clone(&self.shared.current.borrow());
         // `changed` is `None` if the cache cannot tell what has changed. The shared destinations are read again unless
-        // only tenants' own ones have changed. That read is *witnessed*: the host notices if the database later loses
-        // what it has seen, so the result may be cached.
+        // only tenants' own ones have changed. That read is witnessed, so the result may be cached.
         let mut destinations = match &changed {
             Some(names) if names.iter().all(DestinationName::is_owned) => Destinations::clone(&previous),
             Some(_) | None => self.merge(store.destinations().witnessed().await?, &mut poll_state.logged_errors),

@@ -1,8 +1,7 @@
 //! HTTP delivery: sends one payload and classifies the result as an [`AttemptResult`].
 //!
-//! The payload is either a message or a *step*, which is a request whose response a flow awaits. An attempt follows
-//! redirects, and each of its requests is a *hop*. A hop is *outside* if it has left the destination's base URL. It is
-//! a *retrieval* if a redirect has turned a write into a `GET` of its result, which shows that the write has happened.
+//! The payload is either a message or a step. A hop is a *retrieval* if a redirect has turned a write into a `GET` of
+//! its result, which shows that the write has happened.
 //!
 //! The *address guard* refuses to connect to private networks, unless the operator has allowed them. The *send
 //! deadline* is the time at which the message expires, or this host's lease on it may have run out.

@@ -1,15 +1,13 @@
 //! The publisher: performs Publish Admission, calls the destination and records the Publish Outcome.
 //!
-//! Pending messages are partitioned into *shards*, each of which one host owns under a lease. The host's *heartbeat*
-//! keeps its leases valid. A shard queues its messages in *lanes*, by tenant, destination and connection, and the
-//! *timeline* is the component that runs the shards. A shard *claims* a due message and hands it to the publisher,
-//! which *settles* the claim by reporting its result. A *step* is a request whose response a flow's run awaits.
+//! A [shard](forebay_core::model::ids::ShardId) *claims* a due message and hands it to the publisher, which *settles*
+//! the claim by reporting its result.
 //!
-//! *Publish Admission* is the commit that marks an attempt as begun, so that a crash cannot hide a request that was
-//! sent. `batch` makes it for a queued message, and a run makes it for a step that its lane can send at once. Both then
-//! go through `Engine::attempt`, also in `batch`, to the destination's `adapter`, which is `http` or `sql`. A step's
-//! response is read in `step` and offered to its run. `outcomes` records whatever no run has recorded. Start with
-//! `step_path`, which has the states of this path and their transitions.
+//! Because of Publish Admission, a crash cannot hide a request that was sent. `batch` makes it for a queued message,
+//! and a run makes it for a step that its lane can send at once. Both then go through `Engine::attempt`, also in
+//! `batch`, to the destination's `adapter`, which is `http` or `sql`. A step's response is read in `step` and offered
+//! to its run. `outcomes` records whatever no run has recorded. Start with `step_path`, which has the states of this
+//! path and their transitions.
 //!
 //! Invariants:
 //! - A destination is called only after the admission is durable, and only while the host's heartbeat is valid.
@@ -318,8 +316,7 @@ impl Publisher {
             .await
     }
 
-    /// Returns the problems that the last inspection of the SQL destinations has found with their receipts, which are
-    /// the rows that make a write apply exactly once.
+    /// Returns the problems that the last inspection of the SQL destinations has found with their receipts.
     pub fn check_receipts(&self) -> Vec<forebay_core::health::Finding> {
         self.sql.pools.findings()
     }

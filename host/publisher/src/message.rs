@@ -1,10 +1,7 @@
 //! A message that a shard has claimed, and the possible results of publishing it.
 //!
-//! A *shard* is a partition of the pending messages, with one owning host. It queues them in *lanes*, which take
-//! turns in a round robin.
-//!
-//! A shard hands a [`ClaimedMessage`] to the publisher, and gets exactly one [`ClaimResult`] back. A message is
-//! *admitted* once the commit that records the start of its attempt is durable. Until then, nothing has been sent.
+//! A shard hands a [`ClaimedMessage`] to the publisher, and gets exactly one [`ClaimResult`] back. Nothing is sent
+//! until the message is admitted.
 
 use std::time::Duration;
 
@@ -61,8 +58,8 @@ pub enum ClaimKind {
         /// Distinguishes claims of the same generation.
         seq: u64,
     },
-    /// The journal row of a step, which is a flow's request, and which its run is about to store (STP-10). Such a
-    /// *direct* attempt bypasses the queue, so the step has no message row unless it must be retried.
+    /// The journal row of a step, which its run is about to store (STP-10). Such a direct attempt bypasses the queue,
+    /// so the step has no message row unless it must be retried.
     Direct {
         /// The run.
         run: WorkItemId,

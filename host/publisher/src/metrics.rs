@@ -1,8 +1,4 @@
 //! Publisher metrics. Label values are destination names or fixed enums, which bounds cardinality.
-//!
-//! The publisher sends the messages that have been *claimed* from a *lane*, which is a tenant's queue for one
-//! destination. An attempt is *admitted* by its Publish Admission, the commit that records its start. A flow's timer is
-//! a message too, but when it is due, it is *handed off* to the flow instead of being sent.
 
 use std::time::Duration;
 

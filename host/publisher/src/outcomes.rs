@@ -1,8 +1,7 @@
 //! Records the outcomes of attempts in batches, and then *settles* their claims, which reports the result to the shard.
 //!
-//! A *shard* is a partition of the pending messages. Its owning host holds a lease, whose *epoch* increases each time
-//! that the shard is acquired. A run often records the response to its own request along with its next steps, and
-//! `step_path` passes in every outcome that no run has recorded in that way.
+//! A run often records the response to its own request along with its next steps, and `step_path` passes in every
+//! outcome that no run has recorded in that way.
 //!
 //! Each shard has a queue and a flush lock per [`SizeClass`]. A finished attempt enqueues its outcome. If it is the
 //! first in the queue, it takes the lock and writes everything that is queued by then. This needs no timer or
@@ -197,8 +196,7 @@ async fn write_queued(
     // After an unconfirmed commit, a refusal may only mean that the outcome is already there. The rows tell.
     if is_repetition && applied.contains(&false) {
         let ids: Vec<MessageId> = batch.iter().map(|finished| finished.record.id).collect();
-        // The shard changes its index on the strength of this read. It is therefore *witnessed*, which means that the
-        // host notices if a failover later loses what was read.
+        // The shard changes its index on the strength of this read. It is therefore witnessed.
         rows = store.messages().witnessed_entries(lease.shard, &ids).await?;
     }
     for (finished, is_applied) in batch.iter_mut().zip(applied) {
@@ -211,7 +209,7 @@ async fn write_queued(
 
 /// Returns `true` if `row` is what recording `outcome` would have left.
 fn shows_outcome(row: &MessageEntry, outcome: &OutcomeRecord) -> bool {
-    // A *refunded* attempt does not count against the retries, so recording it takes one off the attempt number.
+    // A refunded attempt does not count against the retries, so recording it takes one off the attempt number.
     row.id == outcome.id
         && row.generation == outcome.generation
         && row.attempt == outcome.attempt - u32::from(outcome.refunded)

@@ -1,10 +1,10 @@
 //! Shares the host's [`PermitAllocator`] between shard threads, and wakes the shards that should poll it.
 //!
-//! A *shard* is a partition of the pending messages, and each has its own thread. A *permit* is the capacity for one
-//! message, from its claim until its outcome is recorded. A shard acquires one before it hands a message to the
-//! publisher. It asks on behalf of a *stream*, which stands for one tenant's messages to one destination in that shard,
-//! and has a weight. The allocator, in `core::lanes`, decides which stream is served next. This module adds the lock,
-//! the wakeups and the guards that release a permit on drop.
+//! Each shard has its own thread. A *permit* is the capacity for one message, from its claim until its outcome is
+//! recorded. A shard acquires a permit before it hands a message to the publisher. It asks on behalf of a stream, which
+//! stands for one tenant's messages to one destination in that shard, and has a weight. The allocator, in
+//! `core::lanes`, decides which stream is served next. This module adds the lock, the wakeups and the guards that
+//! release a permit on drop.
 //!
 //! The permit for a message to a SQL destination includes one of that database's connections, so that the message waits
 //! for it in its queue and not in the middle of an attempt.

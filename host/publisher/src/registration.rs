@@ -1,7 +1,6 @@
 //! Handles the secret of a webhook route while a flow subscribes that route at a provider (APP-23).
 //!
-//! A *route* is the URL at which a pack receives a provider's webhooks, and its secret verifies them. A flow subscribes
-//! it with a *step*, a request that the host sends and whose response it records. The step's `registration.pointer`
+//! A route's secret verifies its webhooks. A flow subscribes the route with a step. The step's `registration.pointer`
 //! says where in the response to find a secret that the provider chooses. Without a pointer, the host chooses.
 //!
 //! The flow must never see the secret. If the host chooses it, [`Registrar::prepare`] puts it into the request in place

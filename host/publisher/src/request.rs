@@ -1,6 +1,6 @@
 //! The headers of a message's request: those that its flow has set, and those that the host adds.
 //!
-//! The host's headers follow Standard Webhooks. An attempt may follow redirects, and each of its requests is a *hop*.
+//! The host's headers follow Standard Webhooks.
 
 use forebay_core::http::Hop;
 use forebay_core::model::header::Header;

@@ -1,10 +1,10 @@
 //! The last check that a request may still be sent, made just before it is written.
 //!
-//! Pending messages are partitioned into *shards*, and a host sends only those of the shards that it has leased. Its
-//! leases are valid only until its latest heartbeat in the database expires. The store checks the lease when it records
-//! the start of an attempt, but payload loading, DNS and connecting come afterwards. A host that stalls there beyond
-//! its heartbeat must not send: the shard's next owner has marked the attempt uncertain, and an operator may have
-//! cancelled the message since. A message that expired during the stall must not be sent either.
+//! A host sends only the messages of the shards that it has leased. Its leases are valid only until its latest
+//! heartbeat in the database expires. The store checks the lease when it records the start of an attempt, but payload
+//! loading, DNS and connecting come afterwards. A host that stalls there beyond its heartbeat must not send: the
+//! shard's next owner has marked the attempt uncertain, and an operator may have cancelled the message since. A message
+//! that expired during the stall must not be sent either.
 
 use std::error::Error;
 use std::pin::Pin;

@@ -1,12 +1,7 @@
 //! Measures how long Destination Lanes wait to be served, and how long destinations take to respond.
 //!
-//! A lane is one tenant's queue for one destination, within a *shard*, which is a partition of the pending messages. A
-//! shard's lanes that have due messages take turns in a round robin, in which the shard *claims* their messages.
-//!
-//! A lane's *service gap* lasts from the moment it is ready until its next message has its Publish Admission, the
-//! commit that starts an attempt. The shard measures the part up to the claim, and the publisher adds the rest here.
-//! The timeline reads the totals for each *endpoint*, which is a destination as used by one tenant, to check that lanes
-//! are served within their bounds (DRR-5).
+//! The shard measures the part of a service gap up to the claim, and the publisher adds the rest here. The timeline
+//! reads the totals for each endpoint, to check that lanes are served within their bounds (DRR-5).
 //!
 //! ```text
 //!   in the round robin ──▶ claim ──▶ Publish Admission      request ──▶ response

@@ -1,7 +1,7 @@
 //! The publisher's decisions about a step's request, without a network or a store, for the tests of packs (GST-15).
 //!
-//! A *step* is a request whose response a flow awaits. This module applies the real rules for retries, backoff and
-//! expiry to canned responses, so that a flow under test sees what it would see on a host.
+//! This module applies the real rules for retries, backoff and expiry to canned responses, so that a flow under test
+//! sees what it would see on a host.
 //!
 //! The destination has the default settings and no credential. Nobody resolves a request that is held.
 

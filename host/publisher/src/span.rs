@@ -1,5 +1,4 @@
-//! The tracing spans of one attempt to send a message, from the commit that records its start (its *Publish Admission*)
-//! until its outcome is durable.
+//! The tracing spans of one attempt to send a message, from its Publish Admission until its outcome is durable.
 
 use std::time::Duration;
 

@@ -2,8 +2,7 @@
 //!
 //! A step calls the statement `NAME` as `POST /NAME`, or read-only as `GET /NAME`. A write can apply exactly once,
 //! because its transaction also stores a *receipt*: a row with the step's idempotency key and result, which a repeated
-//! attempt finds. The table shows what each result means for the step, and for the destination's circuit breaker. A
-//! *refunded* attempt does not count against the step's retries.
+//! attempt finds. The table shows what each result means for the step, and for the destination's circuit breaker.
 //!
 //! | result                                        | outcome                 | circuit      |
 //! |-----------------------------------------------|-------------------------|--------------|

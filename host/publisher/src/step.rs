@@ -1,7 +1,7 @@
 //! Reads the response to a flow's step, and decides whether the flow receives it or the request is retried.
 //!
-//! A *step* is a request whose response a flow awaits. `http` calls [`conclude`] once the head of the final response
-//! has arrived, after any redirects. The `Verdict` says what its status and the destination's rules mean.
+//! `http` calls [`conclude`] once the head of the final response has arrived, after any redirects. The `Verdict` says
+//! what its status and the destination's rules mean.
 //!
 //! Unlike an ordinary message, a step needs the whole response. Any response that the host does not retry completes it,
 //! and a broken body leaves its outcome unknown.

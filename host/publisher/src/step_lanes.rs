@@ -1,14 +1,10 @@
 //! Lets a run ask Destination Lanes for permits to send its new steps, before it stores them (STP-10).
 //!
-//! A *step* is an operation that a flow awaits, such as a request. A Destination Lane is one tenant's queue for one
-//! destination, and a *permit* is a place among its requests in flight. Lanes belong to *shards*, the partitions of the
-//! pending messages, each of which one host owns.
-//!
 //! A step with a permit is sent as soon as the run's commit is durable. A step without one becomes a message, and waits
 //! in its lane's queue. `executor::finish` asks through [`StepLanes`], and `step_path` has the states that follow.
 //!
-//! A shard's *session* is the task that serves it on this host. The session decides in `timeline::claims::direct`, and
-//! *claims* a step if it grants the permit. It replies at once, so no run waits for a busy lane.
+//! The shard's session decides in `timeline::claims::direct`, and claims a step if it grants the permit. It replies at
+//! once, so no run waits for a busy lane.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

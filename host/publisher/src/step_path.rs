@@ -1,15 +1,12 @@
 //! The states of a step, from its request to its recorded response, and the transitions between them (STP-10).
 //!
-//! A *step* is a request that a flow has started. Its outcome goes into the run's *journal*. Two commits surround each
-//! attempt: the *Publish Admission* records that the attempt is about to be sent, and a later one records its outcome.
-//! A run that is *resident*, which means that its guest is still in memory, can combine the outcome of one step and the
-//! admission of the next in one commit.
+//! A step's outcome goes into the run's journal. Two commits surround each attempt: the *Publish Admission* records
+//! that the attempt is about to be sent, and a later one records its outcome. A resident run can combine the outcome of
+//! one step and the admission of the next in one commit.
 //!
-//! A step is sent through a *lane*, which is its tenant's queue for the destination, and needs a *permit*, a place
-//! among the requests in flight. Lanes belong to *shards*, the partitions of the pending messages, which hosts own
-//! under leases. A shard *claims* a step by granting its permit, and the claim is *settled* by reporting the result
-//! back. An attempt that has an admission but no outcome is later *recovered* as *uncertain*, because it may have been
-//! sent.
+//! A step is sent through a lane, and needs a permit. A shard claims a step by granting its permit, and the claim is
+//! *settled* by reporting the result back. An attempt that has an admission but no outcome is later *recovered* as
+//! uncertain, because it may have been sent.
 //!
 //! Each state that exists in memory is a type in this file, and each arrow is a method. An ordinary message takes the
 //! same path from Queued, but is never offered to a run.

@@ -1,4 +1,4 @@
-//! Retries with backoff for the publisher's transient errors of the store, which is the host's database.
+//! Retries with backoff for the publisher's transient errors of the store.
 
 use std::time::Duration;
 

@@ -1,9 +1,8 @@
 //! The timeout of an attempt, which bounds a lack of progress rather than the time that a large body takes (BLB-7).
 //!
-//! An attempt starts with its timeout as credit, and ends when that is used up. A *step*, which is a request whose
-//! response a flow awaits, can earn more. Each byte that it transfers earns the time that it would take at
-//! [`BYTES_PER_SECOND_MIN`], but the credit never exceeds the timeout. So a stall ends the attempt after one timeout,
-//! and a trickle ends it a little later.
+//! An attempt starts with its timeout as credit, and ends when that is used up. A step can earn more. Each byte that it
+//! transfers earns the time that it would take at [`BYTES_PER_SECOND_MIN`], but the credit never exceeds the timeout.
+//! So a stall ends the attempt after one timeout, and a trickle ends it a little later.
 //!
 //! A response that streams events can be much slower than that. For the first [`TIMEOUT_MAX`] of an attempt, which is
 //! the longest timeout that a pack can declare, any part of a step's response therefore restores all of the credit.

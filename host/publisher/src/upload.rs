@@ -1,4 +1,4 @@
-//! Sends the body of a request that has *attachments*, which are blobs in the object store that a flow has inserted.
+//! Sends the body of a request that has attachments.
 //!
 //! The attempt itself reads the blobs, and passes small frames to the connection. It therefore knows whether it waits for
 //! the object store or for the destination, and a connection that outlives it holds no buffer and no permit.
@@ -21,7 +21,7 @@ use crate::blobs::{SplicedBody, Unavailable};
 /// Size of the frames, by which the attempt's timer measures progress.
 const FRAME_BYTES: usize = 64 * 1024;
 
-/// The body of an attempt. It is sent anew in each *hop*, which is one request in a chain of redirects.
+/// The body of an attempt. It is sent anew in each hop.
 pub(super) struct Upload {
     body: SplicedBody,
     /// Dropping the sender of an unfinished body closes the connection, from which a response may yet have to be read.

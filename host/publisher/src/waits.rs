@@ -1,8 +1,7 @@
 //! Reports, in metrics and health findings, when attempts wait for the host's own resources (OBS-16).
 //!
-//! Such an attempt is *admitted*: its start has been recorded, and it has left its *lane*, which is its tenant's queue
-//! for the destination. It counts as in flight, so the lane's status would only show that it is full. The object store
-//! reports its own waits and failures.
+//! Such an attempt is admitted, and has left its lane. It counts as in flight, so the lane's status would only show
+//! that it is full. The object store reports its own waits and failures.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -1,6 +1,4 @@
 //! Remembers which queue classes were recently found empty, so that the scheduler does not poll them again.
-//!
-//! A *queue class* is the priority of a run: `interactive`, `default` or `bulk`.
 
 use forebay_core::model::queue::QueueClasses;
 use std::time::Duration;

@@ -11,8 +11,7 @@ use tokio::sync::{Notify, oneshot};
 use super::manual::{ManualClaim, ManualClaimResult};
 use super::pressure::{HostPressure, ProbeStatus};
 
-/// Maximum number of pending manual claims, which are an operator's requests to run one work item ahead of the queue.
-/// Further requests are rejected.
+/// Maximum number of pending manual claims. Further requests are rejected.
 pub const MANUAL_CLAIMS_MAX: usize = 16;
 
 /// Cloneable handle that wakes a scheduler, reports host pressure and submits manual claims.
@@ -78,7 +77,7 @@ impl SchedulerHandle {
         Some(receiver)
     }
 
-    /// Removes and returns the oldest manual claim whose queue class (priority) satisfies `serves`.
+    /// Removes and returns the oldest manual claim whose queue class satisfies `serves`.
     ///
     /// Some executor slots serve only certain classes. A request whose class has no free slot must not hold up the
     /// others.

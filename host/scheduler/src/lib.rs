@@ -1,8 +1,7 @@
 //! Claim scheduling. One scheduler per pack decides when to poll the queue and how many rows to claim.
 //!
-//! To *claim* a row is to lease it for execution on this host. Each claimed row needs an executor *slot*, whose *shape*
-//! says which queue classes (priorities) it serves. `scheduler` has the loop, `limiter` sizes each claim, and `watcher`
-//! wakes an idle scheduler.
+//! To *claim* a row is to lease it for execution on this host. Each claimed row needs an executor slot. `scheduler` has
+//! the loop, `limiter` sizes each claim, and `watcher` wakes an idle scheduler.
 //!
 //! Invariants:
 //! - [`CentralClaimScheduler`] is the only caller of `Leases::claim` for its pack on this host, and has at most one

@@ -1,8 +1,8 @@
 //! The claim limiter: decides from the current pressure how many queue rows may be claimed. Performs no I/O.
 //!
 //! The scheduler calls [`admit`] before each claim. Under pressure, the limiter shrinks the claim, denies it, or allows
-//! only *stale* rows, whose lease has expired, and no *fresh* ones, which are merely ready. The *drain budget* is the
-//! most rows that a pack may have in flight. If `inbound.max_processing_rows` sets it, all hosts share it.
+//! only *stale* rows, whose lease has expired, and no *fresh* ones, which are merely ready. If
+//! `inbound.max_processing_rows` sets the drain budget, all hosts share it.
 
 use std::time::Duration;
 

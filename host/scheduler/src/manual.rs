@@ -1,8 +1,7 @@
 //! Manual claims: an operator's request to run one work item ahead of the queue.
 //!
 //! A manual claim uses the same compare-and-swap and predicates as any other claim. It cannot take a row that is
-//! blocked behind an earlier run, delayed or leased, or whose generation (version of its pack) this host has not
-//! loaded.
+//! blocked behind an earlier run, delayed or leased, or whose generation this host has not loaded.
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::queue::QueueClass;

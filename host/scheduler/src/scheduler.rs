@@ -12,17 +12,15 @@
 //!  └─ store error ────────────────> back off ──────────────────────────────┘
 //! ```
 //!
-//! A slot's *shape* says which queue classes it serves. Each tick claims for one shape, rotating among those with a
-//! free slot. Classes found empty are skipped until the next enqueue or a short timeout. The queue is drained once all
-//! classes are empty.
+//! Each tick claims for one shape, rotating among those with a free slot. Classes found empty are skipped until the
+//! next enqueue or a short timeout. The queue is drained once all classes are empty.
 //!
 //! Freeing a slot does not trigger a poll of an empty queue. On a busy queue, the scheduler lingers briefly after a
 //! slot is freed so that it claims in batches. If no slot is freed, it may claim for *overdraft* slots, which are extra
 //! ones for tenants that are below their share.
 //!
-//! Queue classes are the priorities of runs, and a *generation* is an installed version of the pack. Only the rows of
-//! generations whose code is loaded are claimed. The *budget* is the most rows that the pack may have in flight, and
-//! all hosts share it if `inbound.max_processing_rows` is set.
+//! Only the rows of generations whose code is loaded are claimed. The *budget* is the most rows that the pack may have
+//! in flight, and all hosts share it if `inbound.max_processing_rows` is set.
 
 use std::num::NonZeroU32;
 use std::time::Duration;

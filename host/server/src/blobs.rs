@@ -1,4 +1,4 @@
-//! Lets guests read *blobs*, the large response bodies that the publisher has put into the object store.
+//! Lets guests read blobs.
 //!
 //! The `wasm` crate does not depend on the publisher, so startup gives it this implementation of [`BlobSource`].
 

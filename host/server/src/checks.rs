@@ -39,8 +39,7 @@ use super::{LaunchOptions, descriptors, options, packs, telemetry, token};
 /// Maximum number of problems with secrets and destinations that the doctor lists.
 const PROBLEMS_LISTED_MAX: usize = 20;
 
-/// Number of the oldest blobs that the doctor looks for in the object store, and again of the newest. A *blob* is a
-/// response body that is kept there, and to which the database refers.
+/// Number of the oldest blobs that the doctor looks for in the object store, and again of the newest.
 const SAMPLE_BLOBS: u32 = 1_000;
 
 /// Highest `attempts_max` for which the doctor adds up the waits.
@@ -244,7 +243,6 @@ async fn check_stored_data(
             let remedy = "write the output of `openssl rand -base64 32` to it, and copy it to every host";
             findings = vec![Finding::warning("encryption key", detail).with_remedy(remedy)];
         }
-        // A link is a URL on the intake listener at which a customer enters a key, or returns from an OAuth2 consent.
         let is_plain = config.intake.public_url.as_deref().is_some_and(|url| url.starts_with("http:"));
         if is_plain && forebay_tenants::uses_links(&secrets, &resources) {
             let detail =
@@ -350,7 +348,7 @@ fn check_secrets_directory(
 
 /// Builds the route table that `packs` would have in all tenants.
 ///
-/// A *generation* is an installed version of a pack. These packs are not installed, so they get a dummy number.
+/// These packs are not installed, so they get a dummy number.
 fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteTable, Finding> {
     let mut generations = Vec::new();
     for file in packs {

@@ -5,8 +5,7 @@
 //! publisher. [`DescriptorBudget`] warns if the destinations, which can be added at runtime, could need more at peak
 //! load.
 //!
-//! The *publisher* sends messages to destinations, and a *channel* is one of its connections. *Intake* is the listener
-//! for webhooks.
+//! A *channel* is one of the publisher's connections.
 
 use forebay_core::health::Finding;
 use forebay_core::lanes::DESCRIPTORS_FLOOR;
@@ -191,7 +190,7 @@ impl ConnectionLimits {
 
 /// Returns the descriptors needed apart from client and destination connections.
 fn internal_descriptors(config: &Config) -> usize {
-    // Each shard, a partition of the pending messages, has a local RocksDB index with open files.
+    // Each shard has a local RocksDB index with open files.
     forebay_store::descriptors_max(config.store.writers(), config.store.read_connections())
         + forebay_timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
         + OVERHEAD

@@ -1,8 +1,4 @@
 //! Layout, creation and checks of the data directory. New directories are private to the host's user.
-//!
-//! Pending messages are partitioned into *shards*. The timeline keeps a local RocksDB *index* of each shard, which it
-//! can rebuild from the database, and a *checkpoint* is a copy of an index that shortens the rebuild. A *blob* is a
-//! response body that is kept outside the database.
 
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Write};

@@ -9,10 +9,6 @@
 //! Intake opens after the pipeline behind it and closes early, so that admitted webhooks can be processed. The admin
 //! listener opens early and closes late, so that a stuck startup or shutdown can be diagnosed.
 //!
-//! *Intake* receives webhooks, the *supervisor* runs packs, and *guests* are their code in the sandbox. The *timeline*
-//! keeps outgoing messages until they are due, in partitions called *shards*, and the *publisher* sends them.
-//! *Retention* deletes old data.
-//!
 //! After a rewind (`docs/design/rewinds.md`), `restart` replaces everything from the store onwards.
 //!
 //! Invariants:
@@ -160,7 +156,7 @@ struct Launcher {
 impl Launcher {
     /// Opens the store and starts all components.
     ///
-    /// After a rewind, `lost` is the previous store's *witness*: the numbers of the latest commits that it had seen.
+    /// After a rewind, `lost` is the previous store's witness.
     async fn launch(&self, lost: Option<&Witness>) -> Result<RunningApp, StartError> {
         let config = &self.config;
         let store = Store::open(options::store(config, &self.directories)?, self.env.clone()).await?;

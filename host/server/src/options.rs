@@ -2,10 +2,6 @@
 //!
 //! The components do not depend on the `config` crate, so startup calls one function here for each. This is also where
 //! the limits that have no configuration key are fixed, or derived from the machine's memory and descriptor limit.
-//!
-//! *Guests* are packs' code in the sandbox, and a waiting run is *resident* while its guest stays in memory. The
-//! *timeline* keeps outgoing messages until they are due. It partitions them into *shards*, each with one owning host
-//! and a local index, of which a *checkpoint* is a copy. A shard *claims* a message in order to have it sent.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -267,8 +263,7 @@ pub(super) fn supervise(
         calls_waiting: guests.waiting_calls(),
         ..ClaimOptions::default()
     };
-    // A pool is one pack's executors with the scheduler that claims runs for them. A healthy one reports progress at
-    // least once per poll interval, and whenever a flow finishes.
+    // A healthy pool reports progress at least once per poll interval, and whenever a flow finishes.
     let progress_interval = claim.poll.max(config.flow.deadline);
     SuperviseOptions {
         tenants: tenants.clone(),

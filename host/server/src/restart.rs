@@ -1,10 +1,9 @@
 //! Restarts the components of a host after a rewind (`docs/design/rewinds.md`, REW-2). The store notices one by its
-//! *witness*, the numbers of the commits it has seen.
+//! witness.
 //!
 //! Any component may hold something that it derived from the lost commits, so all of them are replaced. The process
 //! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its
-//! shards back without waiting for their leases. A *shard* is a partition of the pending messages, which one host at a
-//! time owns.
+//! shards back without waiting for their leases.
 
 use std::pin::pin;
 use std::time::Duration;

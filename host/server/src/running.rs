@@ -1,10 +1,9 @@
 //! The handle to a running host, and the order in which its components start and stop.
 //!
-//! [`RunningApp::start`] builds the components from the back of the pipeline to the front: the publisher that sends
-//! messages, the timeline that keeps them in *shards* until they are due, the supervisor that runs packs, and finally
-//! intake. [`RunningApp::shutdown`] waits for the writes that are not safe to repeat, and then stops them all within one
-//! timeout. Each is recorded in [`Components`] as soon as it has started, so the same code also cleans up after a
-//! startup that has failed halfway.
+//! [`RunningApp::start`] builds the components from the back of the pipeline to the front: the publisher, the timeline,
+//! the supervisor, and finally intake. [`RunningApp::shutdown`] waits for the writes that are not safe to repeat, and
+//! then stops them all within one timeout. Each is recorded in [`Components`] as soon as it has started, so the same
+//! code also cleans up after a startup that has failed halfway.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -174,7 +173,7 @@ impl RunningApp {
     }
 
     /// Returns the host's credentials. `forebay dev` needs them to sign its test webhooks for the routes that are
-    /// verified with the secrets of an app (an operator's client at a provider).
+    /// verified with the secrets of an app.
     pub fn credentials(&self) -> Arc<Credentials> {
         self.started_credentials().expect("a host that has started should have tenants")
     }
@@ -296,8 +295,8 @@ impl RunningApp {
             DestinationRegistry::open(options::destinations(config, &secrets, &self.store, &tenants)).await?;
         tenants.credentials().follow_destinations(registry.subscribe());
         tenants.convert_documents().await?;
-        // A binding is a tenant's overrides for a destination, and must not outlive it. On a database server, a
-        // destination that this host lacks may be in the configuration of another, so the supervisor decides.
+        // A binding must not outlive its destination. On a database server, a destination that this host lacks may be
+        // in the configuration of another, so the supervisor decides.
         let is_only_host = config.database_url.is_none();
         tenants.resources().purge_stale_bindings(|name| is_only_host && !registry.is_configured(name)).await?;
         Ok(Shared { directory, tenants, secrets, registry, blobs, routes: RouteTable::empty(), client })

@@ -56,10 +56,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Gives the restored store a new identity.
 ///
-/// Hosts index the pending messages by *shard* (partition), and save *checkpoints* of those indexes outside the
-/// database, under paths that contain the store's ID. The restored store will reuse the lease epochs and message
-/// sequence numbers that came after the backup, so it must not load the original's checkpoints. Blobs are filed under
-/// `original_id`, so they stay where they are.
+/// Hosts save checkpoints of the shards' indexes outside the database, under paths that contain the store's ID. The
+/// restored store will reuse the lease epochs and message sequence numbers that came after the backup, so it must not
+/// load the original's checkpoints. Blobs are filed under `original_id`, so they stay where they are.
 const FORK: &str = "
     UPDATE store_identity SET original_id = coalesce(original_id, id), id = randomblob(16);
     DELETE FROM shard_checkpoint";

@@ -6,11 +6,10 @@
 //! The fragments refer to the store's main tables:
 //!
 //! - An `event` is a stored input, such as a webhook. Its `receipt` is the request that brought it.
-//! - A `work_item` (WorkItem) is the queue row of one execution of a run. A long run can continue in a *successor*, and
-//!   an operator can *replay* a run, each of which is another WorkItem. An *ordinal* is a row's integer primary key.
-//! - A `step` is an operation of a run, such as a request or a sleep. A run's steps are its *journal*.
+//! - A `work_item` (WorkItem) is the queue row of one execution of a run. A long run can continue in a successor, and
+//!   an operator can replay a run, each of which is another WorkItem.
+//! - A `step` is an operation of a run, such as a request or a sleep.
 //! - A `message` is a queued outgoing request or timer, which may belong to a step.
-//! - A `generation` is an installed version of a pack, one of which is *active*.
 
 use forebay_core::model::blob::BlobState;
 use forebay_core::model::cancellation::Cancellation;

@@ -1,7 +1,7 @@
 //! Column encodings of the domain types that are neither plain numbers nor [enum codes](crate::codes).
 //!
-//! A [`StepTag`], which marks a queued message as a step (a recorded operation) of a run, is packed into one integer.
-//! An [`AccountStamp`] and [`Accounts`] are JSON, a [`StorageScope`] is its text, and a [`Gate`] is a small integer.
+//! A [`StepTag`], which marks a queued message as a step of a run, is packed into one integer. An [`AccountStamp`] and
+//! [`Accounts`] are JSON, a [`StorageScope`] is its text, and a [`Gate`] is a small integer.
 
 use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::connection::{ConnectionNumber, StorageScope};

@@ -1,4 +1,4 @@
-//! Gauges of the database's connection pools, and of the queues of the *writer*, which commits the store's writes.
+//! Gauges of the database's connection pools, and of the queues of the store's writer.
 
 use metrics::{Gauge, Unit, describe_gauge, gauge};
 

@@ -5,8 +5,8 @@
 //! every DDL statement, so progress is recorded after each statement and an interrupted migration resumes there.
 //!
 //! A binary runs on a newer schema until a migration raises `compatible_from` above the binary's own version. See
-//! "Schema changes" in `CONTRIBUTING.md`. Checksums keep it from running on a schema that different scripts built
-//! (MIG-3).
+//! "Schema changes" in `docs/development/changes.md`. Checksums keep it from running on a schema that different scripts
+//! built (MIG-3).
 
 mod format_0;
 

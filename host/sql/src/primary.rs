@@ -1,9 +1,9 @@
 //! Finds the primary among the addresses of a database URL, and keeps all of the store's connections on it.
 //!
 //! Sessions get their connections from the [`Primary`]. Every new connection is inspected (see `node`), and refused
-//! unless its server can be the primary. In a multi-primary cluster, it must also reach the *writer node*, which is the
-//! one node that all hosts write to (see `cluster`). The newest connection has the latest information on where the URL
-//! leads, so what it finds applies to all others:
+//! unless its server can be the primary. In a multi-primary cluster, it must also reach the writer node (see
+//! `cluster`). The newest connection has the latest information on where the URL leads, so what it finds applies to all
+//! others:
 //!
 //! | a new connection | the other connections |
 //! |---|---|

@@ -375,8 +375,7 @@ impl_column! {
     StepErrorKind as &'r str: |stored| parse(stored, "step error");
     RunStatus as &'r str: |stored| parse(stored, "run status");
     http::Method as &'r str: |stored| parse(stored, "HTTP method");
-    // These three are stored as text, because a *legacy worker* (an existing program whose events a pack takes over)
-    // reads and writes them too.
+    // These three are stored as text, because a legacy worker reads and writes them too.
     ExecutionMode as &'r str: |stored| parse(stored, "ExecutionMode");
     ExecutionOwner as &'r str: |stored| parse(stored, "ExecutionOwner");
     LegacyStatus as &'r str: |stored| parse(stored, "LegacyStatus");

@@ -341,7 +341,7 @@ pub async fn open(dir: &DataDir) -> Result<FileConnection, SqlError> {
 }
 
 /// Reconnects the writer. The file may have been replaced meanwhile, so it must still have what the running host was
-/// set up for: its schema, and its number of `shards` (the partitions of the pending messages).
+/// set up for: its schema, and its number of `shards`.
 ///
 /// # Errors
 ///
@@ -472,9 +472,9 @@ async fn quick_check(connection: &mut FileConnection, path: &Path) -> Result<(),
 
 /// Releases the shards of a host that has exited, and expires its WorkItem leases, so that the next host need not wait.
 ///
-/// A shard (a partition of the pending messages) and a WorkItem (the queue row of a run) each belong to one host until
-/// a lease ends. For a processing WorkItem, `sort_key` is that time. The second condition on `state` is implied by the
-/// first, but SQLite uses a partial index only if the query repeats its predicate.
+/// A shard and a WorkItem each belong to one host until a lease ends. For a processing WorkItem, `sort_key` is that
+/// time. The second condition on `state` is implied by the first, but SQLite uses a partial index only if the query
+/// repeats its predicate.
 pub fn release_leases(connection: &mut Connection<'_>) {
     connection.buffer(query!("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL"));
     connection

@@ -8,7 +8,7 @@
 //! blocks of ordinals in the table `sequence`. These are unique and increase within a host, but may have gaps.
 //!
 //! A *receipt* records a received webhook, an *Event* is an input of a flow, and a *WorkItem* is the queue row of a
-//! run. An *ordering lane* is a queue of runs that execute one after another.
+//! run.
 
 use std::sync::Arc;
 

@@ -2,8 +2,7 @@
 //! surrounds the caller's statements with its own: `BEGIN`, settings, and the checks that must precede a commit.
 //!
 //! A *request* is a list of statements that share a round trip, and a *lone request* is one that the caller sends
-//! outside a transaction. The *guard* is a statement that fails unless it runs on the expected, writable server (see
-//! `node`). A *search* is a query that was composed at run time from optional filters.
+//! outside a transaction. A *search* is a query that was composed at run time from optional filters.
 //!
 //! A *pooler*, such as PgBouncer, may run each transaction on another backend connection. A *cluster* is Galera or
 //! Group Replication, in which every MySQL node accepts writes. Row locks do not span nodes, so all hosts agree on one

@@ -1,7 +1,6 @@
 //! Transaction timeouts for a database server, which are derived from the duration of the host's leases.
 //!
-//! A *lease* is a host's exclusive right to some work, which other hosts take over unless it is renewed in time. Lease
-//! renewals have a connection of their own, so other transactions do not delay them. But if that connection goes
+//! Lease renewals have a connection of their own, so other transactions do not delay them. But if that connection goes
 //! silent, the renewal must time out early enough to be repeated before the lease expires.
 
 use std::time::Duration;

@@ -150,8 +150,7 @@ impl Source {
                     progress(stage, done, Some(total));
                 };
                 let result = table.pass(stage, &mut self.sqlite.0, target, fence, advance).await;
-                // Only Forebay respects the directory's lock. SQLite's shell does not, and nor does a *legacy worker*,
-                // an operator's own program that takes events from this database.
+                // Only Forebay respects the directory's lock. SQLite's shell does not, and nor does a legacy worker.
                 if file_states(&self.dir.database_path()) != self.opened_with {
                     return Err(SqlError::unusable("another program has changed the source during the move"));
                 }

@@ -1,5 +1,4 @@
-//! Parses the URL of a database server, for the store and for *SQL destinations*, the other databases to which packs
-//! can send statements.
+//! Parses the URL of a database server, for the store and for SQL destinations.
 //!
 //! A URL may list several hosts, of which one is the primary at any time. A [`DatabaseUrl`] has the driver's options
 //! for each of them, resolves their names, and remembers where the primary was last found, so that the next connection

@@ -1,7 +1,7 @@
 //! Stores the bodies of Events, parked events and messages: compressed, in parts, and in tables of their own whose rows
 //! are never updated.
 //!
-//! A body's *owner* is the row that it belongs to, identified by its *ordinal*, which is its integer primary key.
+//! A body's *owner* is the row that it belongs to, identified by its ordinal.
 //!
 //! A body is split into parts of 1 MiB, so that no row approaches a server's row or packet limit. Each part is
 //! compressed separately. The owner's row stores the body's length, from which the number of parts follows.
@@ -91,7 +91,7 @@ from_row!(Part { codec, bytes });
 /// A table of parts.
 #[derive(Clone, Copy)]
 pub(crate) enum BodyTable {
-    /// The bodies of Events, which are the immutable records of webhooks and other inputs.
+    /// The bodies of Events.
     Events,
     /// Holds the parts after the first, which is stored with the message's payload.
     Messages,

@@ -1,8 +1,7 @@
 //! Storage for durable flows: journals, records, timers and schedule cursors.
 //!
-//! A *journal* is the recorded steps of a run. *Records* are a pack's key-value data, which includes the *state* of
-//! each source (the object that an event is about). The executor loads what a flow needs with `load_flows`, and
-//! `queue::finalize` stores its changes with [`write`](fn@write).
+//! The executor loads what a flow needs with `load_flows`, and `queue::finalize` stores its changes with
+//! [`write`](fn@write).
 //!
 //! A *timer* is a named message with which a flow schedules a later run for its source. That message is called an
 //! *action*.

@@ -50,7 +50,7 @@ handles! {
     leases: Leases,
     /// Messages, their attempts, and the feeds that bring them to the shards.
     messages: Messages,
-    /// Packs, which are connectors, and their generations, which are their installed versions.
+    /// Packs and their generations.
     packs: Packs,
     /// Events that wait for a tenant to connect their account.
     parked: ParkedEvents,
@@ -70,8 +70,7 @@ handles! {
     runs: Runs,
     /// The last tick of each schedule.
     schedules: Schedules,
-    /// Delay Shards, the partitions of the pending messages: their owners, the checkpoints of their indexes, and
-    /// measurements of how long messages have waited.
+    /// Delay Shards: their owners, the checkpoints of their indexes, and measurements of how long messages have waited.
     shards: Shards,
     /// The signatures of webhooks that have been tied to one account, so that they cannot be reused for another.
     signatures: Signatures,
@@ -79,7 +78,7 @@ handles! {
     surveys: Surveys,
     /// The directory of tenants, and what each of them stores.
     tenants: Tenants,
-    /// What the watchdog, a safety net that looks for overdue work, reads and repairs.
+    /// What the watchdog reads and repairs.
     watchdog: Watchdog,
     /// Events and their queue of WorkItems.
     work: Work,

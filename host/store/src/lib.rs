@@ -11,15 +11,12 @@
 //! | `catalog` | Tenants, packs, resources and blobs |
 //! | `operations` | Queries, checks, repairs and retention |
 //!
-//! An *Event* is a stored webhook or other input, and a *WorkItem* is the queue row of a run that handles one. *Delay
-//! Shards* partition the outgoing messages, and each has one owning host, which follows the shard's *feed* of changes.
-//!
 //! All writes go through the writer, which performs group commit without a timer. It collects the requests that arrived
 //! during the previous transaction, applies them in one transaction and replies once the commit is durable. Standalone
 //! reads use a separate connection pool.
 //!
 //! The database is either a SQLite file or a *server* (PostgreSQL or the MySQL family), which several hosts can share.
-//! A server can have a rewind (`docs/design/rewinds.md`) in a failover. A host notices that through its *witness*, the
+//! A server can have a rewind (`docs/design/rewinds.md`) in a failover. A host notices that through its witness, the
 //! numbers of its own latest commits. A read whose result the host caches is *witnessed*: it is tied to such a commit,
 //! so that the loss of what it has read is noticed too.
 //!

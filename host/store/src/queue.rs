@@ -10,9 +10,8 @@
 //! Operators can execute an Event again (`replay`), and move unfinished runs to another version of their pack
 //! (`drain`). `sweep` repairs ordering lanes whose next run was not made ready, and `owners` ends a connection's runs.
 //!
-//! An *app* is a provider integration whose webhook route all tenants share. Such a route first ties a request to the
-//! customer's account at the provider (`signatures`), and keeps the events that no tenant can take yet (`parked`).
-//! `compat` shares the queue with *legacy workers*, external programs that a pack is gradually replacing.
+//! An app's route first ties a request to the customer's account at the provider (`signatures`), and keeps the events
+//! that no tenant can take yet (`parked`). `compat` shares the queue with legacy workers.
 
 pub(crate) mod create;
 pub(crate) mod duplicates;

@@ -201,7 +201,7 @@ impl Fixture {
         self.clock.advance(duration);
     }
 
-    /// Installs and activates the generation (version of the pack) with this digest.
+    /// Installs and activates the generation with this digest.
     pub async fn install(&self, digest: u8) -> InstallOutcome {
         let component = Bytes::from_static(b"\0asm");
         let (manifest, now) = ("[pack]".to_owned(), self.now());
@@ -401,8 +401,7 @@ impl Fixture {
 impl Store {
     /// Empties the outbox into the feeds, as the shards' owners would.
     ///
-    /// A shard is a partition of the pending messages, and its *feed* lists their changes in order. On a database
-    /// server, a new message waits in the *outbox* for its number in the feed. SQLite has no outbox.
+    /// On a database server, a new message waits in the outbox for its number in the feed. SQLite has no outbox.
     pub async fn sequence_all(&self) {
         if !self.is_shared() {
             return;
@@ -424,7 +423,7 @@ impl Store {
 
     /// Lets the store fall quiet, and asserts that `cause` then ends the pause of a service that polls it.
     ///
-    /// A store is *quiet* once no host has changed the database for a few seconds. Services then poll it only rarely.
+    /// Services poll a quiet store only rarely.
     ///
     /// The caller must have paused Tokio's clock. This puts it seconds ahead of the writer's thread, which delays any write
     /// that `cause` submits by as much.

@@ -105,8 +105,7 @@ impl Store {
         WallTime::jumped(now, self.env.time().jump_ms())
     }
 
-    /// Returns the time to compare with the expiry of a record (a value that a pack has stored) that has just been
-    /// read.
+    /// Returns the time to compare with the expiry of a record that has just been read.
     ///
     /// Accepting a jump back moves the stored expiries back too. If the caller's `now` is from before that, it would
     /// make the record expire early. It is therefore capped by the present time if a jump back is pending, or if any

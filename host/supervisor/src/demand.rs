@@ -1,9 +1,8 @@
-//! Decides which generations (installed versions of packs) a host keeps compiled in memory, so that its memory follows
-//! what is in use (IDL-1).
+//! Decides which generations a host keeps compiled in memory, so that its memory follows what is in use (IDL-1).
 //!
-//! The `reconciler` asks [`Demand`] whenever work appears, and once a second. Its main input is a *survey*: the store's
-//! summary of which generations have work, computed from counters. A generation that is no longer required *lingers*
-//! for a configured period before it is unloaded. It is *retired* if it is neither active nor has unfinished work.
+//! The `reconciler` asks [`Demand`] whenever work appears, and once a second. Its main input is a survey. A generation
+//! that is no longer required *lingers* for a configured period before it is unloaded. It is *retired* if it is neither
+//! active nor has unfinished work.
 //!
 //! | generation | is loaded |
 //! |---|---|

@@ -1,8 +1,7 @@
 //! Drains a generation: moves its unfinished runs to another generation of the pack, or fails them (GEN-3, RPL-6).
 //!
 //! `Rollouts::drain_generation` calls this for an operator's request. Before a run moves, the target's code is run
-//! against the run's journal (see `rehearsal`) to check that it can continue the run. A *write* is a step that may have
-//! changed something outside the host, and so must not be repeated unasked.
+//! against the run's journal (see `rehearsal`) to check that it can continue the run.
 //!
 //! | The target generation… | The run is… |
 //! |---|---|
@@ -15,8 +14,7 @@
 //! checks a bounded number of runs, and returns a cursor for the next. Runs keep starting others meanwhile, so the caller
 //! repeats its passes until all that remain have a verdict.
 //!
-//! A *generation* is an installed version of a pack, and a run's *journal* lists the steps that it has taken. A run
-//! that is *paused* cannot store further steps. The pause ends by itself if the drain does not come back.
+//! A run that is *paused* cannot store further steps. The pause ends by itself if the drain does not come back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,8 +92,8 @@ impl Mover<'_> {
         let api::Drain { generation: from, after, dry_run, .. } = *self.request;
         let mut report = DrainReport::default();
         if after.is_none() {
-            // A timer is a future run that a flow has scheduled. It has no journal, so it only needs its entry point. A
-            // real drain moves a bounded number in each pass, whereas a dry run has to count them all at once.
+            // A timer has no journal, so it only needs its entry point. A real drain moves a bounded number in each
+            // pass, whereas a dry run has to count them all at once.
             let limit = if dry_run { usize::MAX } else { DRAIN_ROWS_MAX };
             let timers = store.work().check_timers(pack, from, &self.entry_points, limit).await?;
             report.failing = timers.failing;
@@ -133,8 +131,7 @@ impl Mover<'_> {
         let Some(mut run) = self.read_run(position).await? else { return Ok(Verdict::Unknown) };
         let mut verdict = if run.is_unfinished_on(from) { self.try_move(&run).await? } else { Verdict::Busy };
         // A run that has ended during its check must not be reported as staying behind. If it has continued in a
-        // successor, which is a new execution with an empty journal, `pause_chain` below finds that one to check
-        // instead.
+        // successor, `pause_chain` below finds that one to check instead.
         if matches!(verdict, Verdict::WouldRepeat(_) | Verdict::Fails(_))
             && !self.read_run(position).await?.is_some_and(|run| run.is_unfinished_on(from))
         {

@@ -5,9 +5,7 @@
 //! and `rehearsal` predicts what a replay or a drain would do. Each starts from a *recording*, which is the stored
 //! input of the original run.
 //!
-//! A *generation* is an installed version of a pack. A *replay* is an operator's request to execute a finished run
-//! again, and a *drain* moves unfinished runs to another generation. Both are rehearsed, because either could repeat a
-//! write.
+//! Replays and drains are both rehearsed, because either could repeat a write.
 //!
 //! Invariants:
 //! - A dry run has no side effects: nothing is stored or sent, and guest logs are discarded. Guests are pure functions,

@@ -1,5 +1,4 @@
-//! The error of the operations that an operator asks for, such as installing a pack or activating a *generation*, which
-//! is an installed version of one.
+//! The error of the operations that an operator asks for, such as installing a pack or activating a generation.
 
 use forebay_admission::RouteConflict;
 use forebay_store::StoreError;

@@ -1,9 +1,7 @@
 //! Pack supervision: installs packs, opens their routes, loads their generations and runs one executor pool per pack.
 //!
-//! A pack is a connector, a generation is an installed version of one, and a pool is the scheduler and executors that
-//! process a pack's runs. The server starts one [`Supervisor`] per host. It runs a periodic *tick*, which checks the
-//! store and brings the host in line with it, and wires up these components. Each depends only on those listed before
-//! it.
+//! The server starts one [`Supervisor`] per host. It runs a periodic *tick*, which checks the store and brings the host
+//! in line with it, and wires up these components. Each depends only on those listed before it.
 //!
 //! | Component | Owns |
 //! |---|---|
@@ -247,7 +245,7 @@ struct Shared {
     tick_batches: Arc<AtomicU64>,
     /// Notified to replace the [`ScheduleRunner`] with one that remembers nothing.
     restart_schedules: Notify,
-    /// Repairs ordering lanes, the queues of runs that execute one after another, if their first run is not claimable.
+    /// Repairs ordering lanes whose first run is not claimable.
     sweeper: Sweeper,
     probes: PressureProbes,
     state: Mutex<State>,
@@ -479,8 +477,8 @@ impl Supervisor {
         self.record_stale_rows().await;
         probe("check for removed packs", pools.stop_removed()).await;
         probe("lane sweep", sweeper.tick(store)).await;
-        // While a pack is being migrated from a *legacy worker*, a program that polls an inbox table, that worker may
-        // be the only one to process its events. Recording what it has completed lets retention delete those events.
+        // While a pack is being migrated from a legacy worker, that worker may be the only one to process its events.
+        // Recording what it has completed lets retention delete those events.
         for pack in pools.preconditions().legacy_packs() {
             probe("recording of legacy completions", store.cutover().record_legacy_completions(&pack, env)).await;
         }

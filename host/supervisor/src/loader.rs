@@ -1,5 +1,4 @@
-//! Loads generations (installed versions of packs): reads the WebAssembly component from the store and compiles it,
-//! with bounded concurrency.
+//! Loads generations: reads the WebAssembly component from the store and compiles it, with bounded concurrency.
 //!
 //! The reconciler loads those that have work, and dry runs and rollouts load the ones that they examine.
 

@@ -8,7 +8,7 @@
 //! Events are dropped when the store has no room or time for them, so each host counts those in memory and reports them
 //! by itself.
 //!
-//! A *lane* is one tenant's queue of messages to one destination. For rewinds, see `docs/design/rewinds.md`.
+//! For rewinds, see `docs/design/rewinds.md`.
 //!
 //! Invariants:
 //! - Problems with delivering operational events cause no further ones (OBS-7).

@@ -1,9 +1,8 @@
 //! Answers the steps of a previewed flow from the journal of a past run, so that `preview` can run new code without
 //! calling a provider.
 //!
-//! A *step* is an operation that the host carries out for a flow, such as a request or a sleep, and the *journal* is
-//! the stored list of a run's steps with their outcomes. A flow's *timer* is a timeout in its own code, with which it
-//! awaits other steps. It is recorded as a step only if it fires.
+//! A flow's *timer* is a timeout in its own code, with which it awaits other steps. It is recorded as a step only if it
+//! fires.
 //!
 //! The flow may start other steps than the past run did, because its code has changed. Each step gets the recorded
 //! outcome of the identical operation, or else of one with the same *target*: the same kind, destination, method and

@@ -4,8 +4,8 @@
 //! starts once those checks have passed. It stops if one of them confirms a *gap*, such as a missing table or
 //! privilege, or an Event without a run. Problems are reported as *findings*, which the readiness endpoint shows.
 //!
-//! A *generation* is an installed version of a pack. One pool serves all generations of its pack, and can execute the
-//! runs of those that are *loaded*, which means that their compiled code is in this host's memory.
+//! One pool serves all generations of its pack, and can execute the runs of those that are *loaded*, which means that
+//! their compiled code is in this host's memory.
 
 use forebay_store::StoreError;
 use parking_lot::Mutex;
@@ -191,8 +191,8 @@ impl Pools {
         for pack in running {
             match self.preconditions.verdict(&pack) {
                 Verdict::Met | Verdict::Undecided => continue,
-                // An operator has given the pack's events to legacy workers, external programs that poll the database
-                // for them. The pool has to stop, but that is no fault.
+                // An operator has given the pack's events to legacy workers. The pool has to stop, but that is no
+                // fault.
                 Verdict::Legacy => tracing::info!(%pack, "pack is in legacy mode; stopping executor pool"),
                 Verdict::Failed(gap) => {
                     tracing::error!(%pack, reason = %gap, "precondition failed; stopping executor pool");

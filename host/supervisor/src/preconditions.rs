@@ -1,9 +1,8 @@
 //! The checks that decide whether a pack's executor pool may run. The supervisor repeats them on every tick.
 //!
 //! A pool starts only after the schema, this host's database privileges, its claim service and the pack's *coverage*
-//! have been confirmed. Coverage means that every Event (a stored input, such as a webhook) has a WorkItem (its row in
-//! the queue), without which it would never be processed. A check that confirms a problem, called a *gap*, stops the
-//! pool. An inconclusive check changes nothing.
+//! have been confirmed. Coverage means that every Event has a WorkItem, without which it would never be processed. A
+//! check that confirms a problem, called a *gap*, stops the pool. An inconclusive check changes nothing.
 //!
 //! | check result | running pool | pack without a pool |
 //! |---|---|---|

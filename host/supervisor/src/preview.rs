@@ -1,5 +1,4 @@
 //! Previews a generation: shows an operator how new code would have handled recent events, before it is activated.
-//! A *generation* is an installed version of a pack.
 //!
 //! Each past run is executed twice, by the *candidate* generation and by a *baseline*, and their steps and outcomes are
 //! compared. Steps are answered from the past run's journal (see `playback`), so nothing is sent or stored. The number
@@ -100,7 +99,7 @@ impl DryRunner {
         let mut baselines = GenerationCache::new(self);
         while let Some(page) = events.next_page().await? {
             let mut pairs = Vec::with_capacity(page.len());
-            // A signal is an event that only ends the wait of another run. It starts no flow that could be compared.
+            // A signal starts no flow that could be compared.
             for detail in page.into_iter().filter(|detail| detail.signal.is_none()) {
                 let number = baseline.unwrap_or(detail.event.generation);
                 pairs.push((baselines.get((pack.clone(), number)).await?, detail));

@@ -1,12 +1,11 @@
 //! Reconciles this host's routes, executor pools and loaded generations with what the store says about each pack.
 //!
-//! A generation is an installed version of a pack, and is *loaded* while its compiled code is in memory. Active
-//! generations have their routes open, and every pack that is active or has unfinished work has a pool. Code is loaded
-//! only while it has work or is likely to get some, which `demand` decides.
+//! A generation is *loaded* while its compiled code is in memory. Active generations have their routes open, and every
+//! pack that is active or has unfinished work has a pool. Code is loaded only while it has work or is likely to get
+//! some, which `demand` decides.
 //!
 //! The supervisor calls [`Reconciler::reconcile`] on every tick, so an activation on one host reaches all of them.
-//! Between ticks, [`Reconciler::follow_work`] reacts to this host's new work and to *surveys*, the store's summaries of
-//! which generations have work.
+//! Between ticks, [`Reconciler::follow_work`] reacts to this host's new work and to surveys.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

@@ -74,7 +74,7 @@ impl Recording {
         }
         let mut timer = None;
         let was_cancelled = item.status == RunStatus::Cancelled;
-        // This is the run of a timer that a flow has set. The store keeps a timer as a message, called an *action*.
+        // This is the run of a timer that a flow has set.
         if item.work_type == WorkType::WorkflowActionApply {
             timer = store.messages().load_actions(&[item.id]).await?.remove(&item.id);
             // A timer that was replaced or cancelled before it ran finishes with an empty output, without its flow.
@@ -128,8 +128,7 @@ impl Recording {
     /// Returns the recording that an operator's replay would have if it began now and took over the steps before `end`.
     /// Returns `None` if the run has been deleted.
     ///
-    /// A *replay* is a new execution of a finished run. It reuses the outcomes of the steps that it takes over, but
-    /// sees the current state and settings.
+    /// A replay reuses the outcomes of the steps that it takes over, but sees the current state and settings.
     pub(super) async fn for_replay(self, runner: &DryRunner, end: u32) -> Result<Option<Self>, StoreError> {
         let DryRunner { store, resources, env, .. } = runner;
         let Some(basis) = store.journals().replay_basis(self.input.id, end).await? else { return Ok(None) };
@@ -273,8 +272,7 @@ impl Recording {
     }
 }
 
-/// Returns the state that the pack keeps for an event's source (the object that the event is about), and its tenant's
-/// settings.
+/// Returns the state that the pack keeps for an event's source, and its tenant's settings.
 async fn current_input(
     store: &Store,
     resources: &ResourceCache,

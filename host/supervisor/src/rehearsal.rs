@@ -1,14 +1,11 @@
 //! Predicts what a generation would do with the journal of a run, before an operator replays the run or drains it to
 //! that generation (RPL-6).
 //!
-//! A *generation* is an installed version of a pack, and a *journal* is the list of a run's recorded steps. A *replay*
-//! is a new execution of a finished run, which takes over its steps. A *drain* moves an unfinished run to another
-//! generation. If the new code starts other steps, the drain cuts the journal off where they begin to differ.
+//! If the new code of a drain starts other steps, the drain cuts the journal off where they begin to differ.
 //!
 //! A *rehearsal* runs the flow on the stored steps up to its first commit, and stores nothing. It shows whether the
-//! flow would start other steps than the recorded ones, and so could repeat a *write*: a step that may have taken
-//! effect outside the host. The executor decides that at the same point, so the two agree as long as the state and the
-//! settings stay the same.
+//! flow would start other steps than the recorded ones, and so could repeat a write. The executor decides that at the
+//! same point, so the two agree as long as the state and the settings stay the same.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -79,8 +79,8 @@ pub struct RetentionOptions {
     pub audit: Duration,
     /// How long the wall clock must be stable before deletion starts.
     pub start_after: Duration,
-    /// Time from the closing of a generation to its deletion. An unused generation (installed version of a pack) is
-    /// first *closed* to new work. The time must outlast any transaction that may still be adding work to it.
+    /// Time from the closing of a generation to its deletion. An unused generation is first *closed* to new work. The
+    /// time must outlast any transaction that may still be adding work to it.
     pub grace: Duration,
 }
 

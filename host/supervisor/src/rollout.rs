@@ -1,8 +1,7 @@
 //! Installs, activates, rolls back, deactivates and drains generations while the host keeps serving. The admin API
 //! calls [`Rollouts`] for the `forebay pack` commands.
 //!
-//! A generation is an installed version of a pack, and the *active* one receives the pack's new events. A *staged*
-//! generation is installed but has never been active. A *drain* moves the unfinished runs off a generation.
+//! A *staged* generation is installed but has never been active. A *drain* moves the unfinished runs off a generation.
 //!
 //! Invariants:
 //! - A pack is validated, compiled and test-loaded before it is stored, and a generation is loaded before it is

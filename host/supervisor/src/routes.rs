@@ -1,5 +1,4 @@
 //! Keeps the table by which intake finds a webhook's route in sync with the active generation of each pack.
-//! A *generation* is an installed version of a pack, and the *active* one receives the pack's new events.
 //!
 //! The reconciler calls [`Routes::update`] with what the store has. A generation's routes are *open* once they are in
 //! the table, which they are unless its manifest is invalid or they conflict with another pack's. The other components

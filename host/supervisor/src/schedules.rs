@@ -52,8 +52,8 @@ pub(super) struct ScheduleRunner {
     subjects: BTreeMap<Subject, Progress>,
     /// When each subject has to be looked at next. One whose schedules do not tick is left out until it changes.
     agenda: BTreeSet<(Timestamp, Subject)>,
-    /// What the agenda is based on: the active generations (installed versions of packs), the time, and the revisions
-    /// of the tenants and of their *resources*, which include their overrides and connections.
+    /// What the agenda is based on: the active generations, the time, and the revisions of the tenants and of their
+    /// resources, which include their overrides and connections.
     generations: Vec<(PackName, GenerationNumber)>,
     polled_at: Timestamp,
     tenant_revision: u64,

@@ -1,5 +1,4 @@
-//! Installs the pack files that are given at startup.
-//! Each becomes a *generation*, an installed version of its pack, of which the *active* one receives new events.
+//! Installs the pack files that are given at startup. Each becomes a generation.
 //!
 //! A file that is already installed is not reactivated, so a restart does not undo a rollback. If a pack has no active
 //! generation, a new file is activated immediately. Otherwise it is activated only after it has loaded successfully,

@@ -1,11 +1,11 @@
 //! Approves and prepares the SQL statements that a pack declares for its database destinations (DST-1, DST-8).
 //!
 //! The statements run with the destination's login, so an admin must approve their text, unless the destination lists
-//! the pack in `trusted_packs`. `rollout` refuses to activate a generation (an installed version of the pack) until
-//! that has happened, and then has each database prepare the statements, which finds errors before any run does.
+//! the pack in `trusted_packs`. `rollout` refuses to activate a generation until that has happened, and then has each
+//! database prepare the statements, which finds errors before any run does.
 //!
-//! The publisher, which sends the statements, checks the approval of each call by itself. The refusals here are
-//! therefore not what protects the database. They only keep runs from waiting for an approval.
+//! The publisher checks the approval of each call by itself. The refusals here are therefore not what protects the
+//! database. They only keep runs from waiting for an approval.
 
 use std::sync::Arc;
 

@@ -4,8 +4,7 @@
 //!
 //! Every host cycles through the failing requests. A request can also be blocked without any attempt, because its
 //! destination's circuit breaker is open or its credential was rejected. Only the host that owns the request's shard
-//! (its partition of the pending messages) knows that, so each host cycles through the messages of its shards that have
-//! a blocked Destination Lane, which is the queue of one tenant's messages to one destination.
+//! knows that, so each host cycles through the messages of its shards that have a blocked Destination Lane.
 //!
 //! Invariants:
 //! - A round reads a bounded number of pages, and the next continues where it has stopped, so no run is passed over.
@@ -131,7 +130,6 @@ impl StuckRunSearch {
         if lane.pending == 0 || lane.tenant.is_reserved() {
             return false;
         }
-        // The gate is the setting with which an operator pauses or closes a lane.
         if lane.gate != Gate::Open {
             return true;
         }

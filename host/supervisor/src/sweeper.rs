@@ -1,5 +1,4 @@
-//! Looks for ordering lanes (queues of runs that execute one after another) whose runs could never be claimed, and
-//! repairs them.
+//! Looks for ordering lanes whose runs could never be claimed, and repairs them.
 //!
 //! The supervisor checks one batch of ordering lanes per tick. This is a safety net: any repair indicates a bug.
 

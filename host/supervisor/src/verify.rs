@@ -1,6 +1,6 @@
-//! Verifies determinism by repeating completed runs on their original generation (installed version of their pack), and
-//! comparing each output with the recorded digest. The flow must start exactly the recorded steps, and gets their
-//! recorded outcomes, so nothing is sent.
+//! Verifies determinism by repeating completed runs on their original generation, and comparing each output with the
+//! recorded digest. The flow must start exactly the recorded steps, and gets their recorded outcomes, so nothing is
+//! sent.
 //!
 //! A run that cannot be compared is reported as unknown, with the reason. It never counts as a match.
 
@@ -93,7 +93,6 @@ impl DryRunner {
         detail: EventDetail,
         cache: &mut GenerationCache<'_>,
     ) -> Result<Vec<VerifiedRun>, StoreError> {
-        // A signal is an event that only ends the wait of another run, and has no flow of its own.
         if detail.signal.is_some() {
             return Ok(Vec::new());
         }

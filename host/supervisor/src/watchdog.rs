@@ -4,8 +4,7 @@
 //! enqueueing the ticks (due times) of schedules. A [`Stopwatch`] per stage measures for how long the same piece of
 //! work has been found overdue. It is given the stage's *position* in each round, and restarts whenever that changes.
 //!
-//! The *timeline*, which keeps messages until they are due, checks its own stages in [`ShardWatchdog`]. A *shard* is
-//! one partition of those messages, which one host owns under a lease.
+//! The timeline checks its own stages in [`ShardWatchdog`].
 //!
 //! The watchdog does not diagnose causes. When work has been overdue for [`STALL_AFTER`], it reports a stall,
 //! reconnects to the database and makes every component read its state again.
@@ -262,9 +261,9 @@ impl Watchdog {
     /// Returns `true` if nothing should keep this host from claiming the run at `end`.
     fn is_claimable(&self, end: &QueueEnd, time: StoreTime) -> bool {
         let shared = &self.supervisor.shared;
-        // A *mirror* is a run whose event an external legacy worker can also claim, and may rightly wait for that
-        // worker. The work of a tenant that is inactive or on hold waits on purpose too. A pack whose pool may not run,
-        // and a generation (version of a pack) whose code is not loaded, have findings of their own.
+        // A mirror may rightly wait for its legacy worker. The work of a tenant that is inactive or on hold waits on
+        // purpose too. A pack whose pool may not run, and a generation whose code is not loaded, have findings of their
+        // own.
         end.remaining(time).is_none()
             && !end.is_mirror
             && !shared.options.tenants.postpones_messages(&end.tenant)

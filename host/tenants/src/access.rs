@@ -1,16 +1,15 @@
 //! Decides whether a tenant may call a destination now, at which base URL and with which credential.
 //!
 //! The publisher and the executors call [`Tenants::try_access`] before each request. It combines the destination's
-//! settings with the tenant's *binding* (its overrides of the URL, credential and rate limit), and returns either an
-//! [`Access`] or a [`Postponement`], which says when to ask again. A destination is either *shared*, which means that
-//! an operator has defined it for all tenants, or *owned* by one tenant. If it names an app, the credential is the
-//! grant of the [connection](forebay_core::model::connection) that the request is bound to.
+//! settings with the tenant's binding, and returns either an [`Access`] or a [`Postponement`], which says when to ask
+//! again. A destination is either shared, or owned by one tenant. If it names an app, the credential is the grant of
+//! the [connection](forebay_core::model::connection) that the request is bound to.
 //!
 //! A tenant can define credentials and destinations of its own through its API token, and is not trusted. Many checks
 //! here keep it from sending an operator's secret to a server of its choice, or from redirecting a shared destination.
 //!
-//! [`Exchange`](crate::Exchange) then uses the [`Access`] to add the credential to each *hop* (the request itself, or a
-//! redirect that follows it), and to [mask](masking) the response.
+//! [`Exchange`](crate::Exchange) then uses the [`Access`] to add the credential to each hop, and to [mask](masking) the
+//! response.
 
 mod masking;
 

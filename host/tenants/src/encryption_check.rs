@@ -2,7 +2,7 @@
 //!
 //! A host with the wrong key file would otherwise only fail once a request needs a credential. `forebay doctor` calls
 //! [`check_encryption`] once, and a running host repeats [`EncryptionCheck::run`] for `/readyz`. That reads the
-//! *resources* (the stored documents) from the host's cache, and decrypts each version only once per set of keys.
+//! resources from the host's cache, and decrypts each version only once per set of keys.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -52,8 +52,8 @@ pub fn check_encryption(secrets: &Secrets, resources: &[Resource]) -> Vec<Findin
 impl EncryptionCheck {
     /// Catches up with the key file and the resources of `tenants`, and returns the findings.
     ///
-    /// This also creates the first *seed key*, the secret from which the random values of all runs derive. It is stored
-    /// encrypted, so it can only be created once there is a key file, which an operator may add while the host runs.
+    /// This also creates the first seed key. It is stored encrypted, so it can only be created once there is a key
+    /// file, which an operator may add while the host runs.
     pub async fn run(&mut self, tenants: &Tenants) -> Vec<Finding> {
         let missing_seed_key = tenants.resources.prepare_seed_keys().await;
         let keys = tenants.keyring.current();
@@ -145,8 +145,7 @@ fn unreadable(resources: &[&Resource], total: usize, cause: &str) -> Finding {
         resources.len(),
         abbreviate(names, LISTED_MAX)
     );
-    // A *link* is a short-lived URL at which a customer connects to a provider. No work waits for one, and the next one
-    // replaces it, so unreadable links do not make the host unready.
+    // No work waits for a link, and the next one replaces it, so unreadable links do not make the host unready.
     let are_links = resources.iter().all(|resource| resource.key.kind == LINK_KIND);
     Finding::new(NAME, if are_links { Severity::Warning } else { Severity::Failure }, detail)
 }

@@ -1,8 +1,7 @@
 //! One version of a resource, as a host keeps it in memory.
 //!
-//! A *resource* is a versioned JSON document in the store, such as a credential or a binding. Parsing or decrypting it
-//! for every request would be slow, so the result is cached on its [`Entry`]. A change replaces the whole entry, and so
-//! the cached value never needs to be invalidated.
+//! Parsing or decrypting a resource for every request would be slow, so the result is cached on its [`Entry`]. A change
+//! replaces the whole entry, and so the cached value never needs to be invalidated.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};

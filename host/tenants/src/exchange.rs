@@ -5,9 +5,8 @@
 //! below the destination's base URL. The caller supplies the connection and the body of each hop. The response is
 //! *masked*, which means that copies of the credential are overwritten with asterisks before a guest can see them.
 //!
-//! A *destination* is a configured API or receiver, a *guest* is the sandboxed code of a pack, and an `Access` has one
-//! tenant's base URL and credential for the destination. A decoder's *window* is the history buffer that `br` or `zstd`
-//! needs to decompress a body. It takes megabytes, so the tenants share a limited amount of such memory.
+//! An `Access` has one tenant's base URL and credential for the destination. The window of a `br` or `zstd` decoder
+//! takes megabytes, so the tenants share a limited amount of such memory.
 //!
 //! Invariants:
 //! - Only a hop below the base URL carries the credential, or can invalidate it. The same holds for the destination's
@@ -125,8 +124,8 @@ impl Exchange<'_> {
             redirect_hosts: &destination.redirect_hosts,
             redirects: self.redirects,
         };
-        // An internal header can say that a message may be sent only while its tenant has a *binding*, its own settings
-        // for a shared destination. This removes that header, and fails if the binding is gone.
+        // An internal header can say that a message may be sent only while its tenant has a binding. This removes that
+        // header, and fails if the binding is gone.
         access.check_binding(&mut self.headers).map_err(|error| ExchangeError::Invalid(error.to_string()))?;
         self.headers.entry(header::USER_AGENT).or_insert(USER_AGENT);
         // A credential may have added a secret to the path of the base URL. An absolute target from a guest lacks that

@@ -2,8 +2,8 @@
 //!
 //! Credentials, secrets, links and seed keys are *sealed* (encrypted) before they are stored, and *opened* (decrypted)
 //! when a host loads them. The keys come from a file in the secrets directory. Its first line encrypts and every line
-//! decrypts, which allows rotation. A ciphertext is bound to the kind, tenant and name of its *resource* (the stored
-//! document), so it cannot be copied to another tenant or name.
+//! decrypts, which allows rotation. A ciphertext is bound to the kind, tenant and name of its resource, so it cannot be
+//! copied to another tenant or name.
 
 use std::sync::Arc;
 use std::time::Duration;

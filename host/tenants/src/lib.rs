@@ -1,13 +1,10 @@
 //! Runtime configuration per tenant: the tenant itself, its secrets, credentials, destinations, bindings and settings.
 //!
-//! Each of these is a *resource*, which is a versioned JSON document in the store, and every host keeps all resources
-//! in a [`ResourceCache`]. Before the publisher or an executor sends a request, [`Tenants::try_access`] decides from
-//! memory whether it may. If the request needs a new token or more of its rate limit, a background task fetches that,
-//! and the caller gets a [`Postponement`], which says when to ask again. A postponed request therefore takes up none of
-//! the capacity for requests in flight, and does not count as a failed attempt.
-//!
-//! A *destination* is a configured API or receiver, and a *binding* is one tenant's overrides for a destination that
-//! all tenants share. The *publisher* delivers queued messages to destinations, and *executors* run the code of packs.
+//! Each of these is a resource, and every host keeps all resources in a [`ResourceCache`]. Before the publisher or an
+//! executor sends a request, [`Tenants::try_access`] decides from memory whether it may. If the request needs a new
+//! token or more of its rate limit, a background task fetches that, and the caller gets a [`Postponement`], which says
+//! when to ask again. A postponed request therefore takes up none of the capacity for requests in flight, and does not
+//! count as a failed attempt.
 //!
 //! Invariant: a credential leaves this crate only as part of an outgoing request.
 

@@ -1,8 +1,8 @@
 //! Creates, changes, suspends, disables and deletes tenants, for the admin API.
 //!
-//! A tenant's state and settings are one *resource* (a versioned document in the store), which every host decodes into
-//! its tenant directory. Deleting a tenant marks that resource as removed, which hosts see as the state `deleting`
-//! until [`ResourceCache::run_erasure`] has erased the tenant's data.
+//! A tenant's state and settings are one resource, which every host decodes into its tenant directory. Deleting a
+//! tenant marks that resource as removed, which hosts see as the state `deleting` until [`ResourceCache::run_erasure`]
+//! has erased the tenant's data.
 //!
 //! The input of a *suspended* tenant is accepted and processed, but nothing is sent for it. The input of a *disabled*
 //! tenant is refused, and all of its work waits.

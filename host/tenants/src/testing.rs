@@ -10,8 +10,8 @@ use forebay_store::Store;
 
 use crate::Tenants;
 
-/// Encrypts the *seed key*, the stored secret from which runs derive their random values. It is the same for all hosts,
-/// because those that share a database must decrypt that key, or they execute no run.
+/// Encrypts the seed key. It is the same for all hosts, because those that share a database must decrypt that key, or
+/// they execute no run.
 const ENCRYPTION_KEY: &str = "an-encryption-key-that-is-only-for-tests";
 
 /// Returns the tenants of `store` as a host has them after startup, with a seed key. Its secrets are in `directory`.

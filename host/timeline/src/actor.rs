@@ -1,8 +1,8 @@
 //! Runs a shard's actor, which is the task that executes [`Shard::run`], on a dedicated thread, and restarts it after a
 //! panic.
 //!
-//! A *shard* is a partition of the pending messages. The host that holds its lease keeps them in a local RocksDB
-//! *index*, *claims* those that are due, and hands them to the *publisher*, which sends them.
+//! The host that holds a shard's lease keeps its messages in a local index, claims those that are due, and hands them
+//! to the publisher.
 //!
 //! ```text
 //!   running ──(panic)──> cleanup ──(backoff)──> running

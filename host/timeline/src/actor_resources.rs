@@ -1,9 +1,8 @@
 //! Tracks the tasks and the lease of a shard actor for cleanup after a panic.
 //!
-//! A shard is a partition of the pending messages, and its *actor* is the task that serves it while this host has its
-//! lease. A panic loses the actor's state, so the code that restarts the actor keeps these outside it. That code needs
-//! the lease to take back the actor's claims and to release the shard. It waits for the tasks because they may keep the
-//! shard's local database open.
+//! A shard's *actor* is the task that serves it while this host has its lease. A panic loses the actor's state, so the
+//! code that restarts the actor keeps these outside it. That code needs the lease to take back the actor's claims and
+//! to release the shard. It waits for the tasks because they may keep the shard's local database open.
 
 use forebay_store::ShardLease;
 use parking_lot::Mutex;

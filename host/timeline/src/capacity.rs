@@ -3,8 +3,8 @@
 //! while they cannot be written to the database.
 //!
 //! One task samples them every second, and publishes a pressure level for each. The levels limit how many due messages
-//! the shards (the partitions of the pending messages) may claim for sending. Each shard adds two levels of its own,
-//! for the write backlog of its RocksDB index and for its attempts without an outcome.
+//! the shards may claim for sending. Each shard adds two levels of its own, for the write backlog of its RocksDB index
+//! and for its attempts without an outcome.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,15 +1,12 @@
 //! Index checkpoints in an object store, which let a new owner avoid a full rebuild.
 //!
-//! A *shard* is a partition of the pending messages. The host that owns it keeps a local RocksDB *index* of their rows
-//! in SQL, which it updates from the shard's *feed* of changed rows. A checkpoint is a copy of that index, so a host
-//! that restores one only has to apply the rest of the feed.
+//! A *checkpoint* is a copy of a shard's index, so a host that restores one only has to apply the rest of the feed.
 //!
 //! ```text
 //!   snapshot (hard links) ──> hash ──> upload files ──> upload manifest ──> record in SQL ──> clean up
 //! ```
 //!
-//! An *epoch* numbers one period of ownership of a shard. An owner is *fenced* once a later epoch has begun, and SQL
-//! then refuses its writes.
+//! An owner is *fenced* once a later epoch has begun, and SQL then refuses its writes.
 //!
 //! A checkpoint consists of a manifest and content-addressed files. Files shared with the previous checkpoint are not
 //! uploaded again. Object paths contain the store identity, the shard and the writer's epoch:

@@ -1,14 +1,11 @@
 //! Claims due messages for the publisher, and tracks each claim until its outcome is known.
 //!
-//! A *shard* is a partition of the pending messages. The host that owns it mirrors their rows in a local RocksDB
-//! *index*, where they are queued in *lanes*, each of one endpoint. The `Schedule` serves the lanes
-//! round robin, and the *publisher* sends what has been claimed. Each period of ownership has an *epoch*.
+//! The `Schedule` serves the lanes round robin, and the publisher sends what has been claimed.
 //!
-//! The session (the shard's event loop) calls [`Claims::pick`] to claim, [`Claims::settle`] with the publisher's
-//! reports, and [`Claims::apply`] with each row of the *feed*, which is the shard's stream of changed message rows. A
-//! claim takes a permit of its lane's limit and one of the host's in-flight limit, and moves the message from its queue
-//! to the in-flight set. It is reversible. Only *admission*, the publisher's durable record that it is about to send,
-//! counts as an attempt. If no permit is available, the message stays queued and its lane keeps its turn.
+//! The session calls [`Claims::pick`] to claim, [`Claims::settle`] with the publisher's reports, and [`Claims::apply`]
+//! with each row of the feed. A claim takes a permit of its lane's limit and one of the host's in-flight limit, and
+//! moves the message from its queue to the in-flight set. It is reversible. Only Publish Admission counts as an
+//! attempt. If no permit is available, the message stays queued and its lane keeps its turn.
 //!
 //! - A claim is *active* until the publisher settles it, regardless of feed updates.
 //! - It is *unresolved* if it settled without a known outcome. Its row then has to be read from the store.

@@ -11,8 +11,7 @@
 //! expired by both times.
 //!
 //! A due time that a sender has named must have been reached by both times. The shard cannot tell such a message from
-//! others, so this is checked by Publish Admission, the commit that starts an attempt. It postpones a message that is
-//! too early.
+//! others, so this is checked by Publish Admission. It postpones a message that is too early.
 //!
 //! Hosts that share a database sample the database clock, so that they agree on the time. The query's round trip is the
 //! sample's uncertainty. A standalone host samples the system clock.

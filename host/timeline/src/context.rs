@@ -1,9 +1,5 @@
 //! Dependencies and watch channels shared by all shards on a host.
 //!
-//! A *shard* is a partition of the pending messages, which one host at a time keeps in a RocksDB *index* and sends
-//! from. Its *lanes* each queue one tenant's messages to one destination. The *feed* is a shard's stream of changed
-//! message rows, and a *gate* says whether a lane is open, paused or closed.
-//!
 //! `Timeline::start` builds these values once, and spawns the tasks that keep the channels up to date.
 
 use std::collections::BTreeMap;

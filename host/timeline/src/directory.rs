@@ -1,7 +1,4 @@
 //! The timeline's directory, which holds an index for each shard and temporary copies beside it.
-//!
-//! A *shard* is a partition of the pending messages, and its *index* is a RocksDB database of their queues. A
-//! *checkpoint* is a copy of an index in the object store, from which another host can take the shard over.
 
 use std::path::Path;
 

@@ -1,14 +1,14 @@
 //! Tracks which attempts may still be in flight on some host, so that a shard's new owner does not recover them (TL-7).
 //!
-//! A shard is a partition of the pending messages, and moves between hosts without waiting for its requests. The new
-//! owner *recovers* an attempt that has no outcome by recording it as uncertain, after which the message may be sent
-//! again. That must not happen while the former owner is still sending it.
+//! A shard moves between hosts without waiting for its requests. The new owner *recovers* an attempt that has no
+//! outcome by recording it as uncertain, after which the message may be sent again. That must not happen while the
+//! former owner is still sending it.
 //!
 //! An *epoch* numbers one period of ownership of a shard. It is *live* while the host that had it may still send a
-//! request or record an outcome under it, which may be long after the shard has moved. The shard's session (its event
-//! loop) and each of its claims have a clone of the epoch's [`SendDeadline`], after which no request may start. The
-//! host's heartbeat (`placement`) lists the epoch in the database, and extends the deadline, until the last clone is
-//! gone. The rules are in `core::lanes::handover`.
+//! request or record an outcome under it, which may be long after the shard has moved. The shard's session and each of
+//! its claims have a clone of the epoch's [`SendDeadline`], after which no request may start. The host's heartbeat
+//! (`placement`) lists the epoch in the database, and extends the deadline, until the last clone is gone. The rules are
+//! in `core::lanes::handover`.
 //!
 //! Invariants:
 //! - No request starts before a heartbeat has listed its epoch, or after that heartbeat may have expired.

@@ -1,16 +1,14 @@
 //! Records how long ready, healthy lanes have waited, and compares that with the registered bounds (DRR-5, DRR-9).
 //!
-//! A *lane* queues one tenant's messages to one destination, and belongs to a *shard*, a partition of the pending
-//! messages. It is *ready* if it could send a message now, and *healthy* unless its own destination is what makes it
-//! wait. Such a lane waits only for the host, whose scheduler serves the lanes round robin. A *claim* is a message that
-//! the scheduler has handed to the publisher, and its wait ends with its *Publish Admission*, the commit that starts
-//! the attempt.
+//! A lane is *ready* if it could send a message now, and *healthy* unless its own destination is what makes it wait.
+//! Such a lane waits only for the host, whose scheduler serves the lanes round robin. A claim's wait ends with its
+//! Publish Admission.
 //!
-//! The *envelope* is a configured load, together with the bounds on the waits that the host promises under it. A longer
-//! wait is a *breach*. The shards report the waits of lanes, and the publisher those of claims. A [`Period`] summarizes
-//! them in *windows*: rows with a shard's longest waits and the host's load over up to a minute. The host stores its
-//! windows in one transaction once a minute, soon after a breach and on shutdown. A crash loses those that are not
-//! stored yet. Breaches are read back from SQL, so every host reports them, also after a restart.
+//! A wait beyond the envelope's bounds is a *breach*. The shards report the waits of lanes, and the publisher those of
+//! claims. A [`Period`] summarizes them in windows: rows with a shard's longest waits and the host's load over up to a
+//! minute. The host stores its windows in one transaction once a minute, soon after a breach and on shutdown. A crash
+//! loses those that are not stored yet. Breaches are read back from SQL, so every host reports them, also after a
+//! restart.
 //!
 //! Windows that cannot be stored are kept in memory. That buffer is a resource like any other: claims slow down and
 //! then stop as it fills (WRK-3).
@@ -99,9 +97,8 @@ impl ServiceEvidence {
         }
     }
 
-    /// Returns the endpoints of `shard` that have a slow request. The time of the host's own commits does not count. An
-    /// endpoint is one destination as used by one tenant. If a slow one waits for permits, that wait is its
-    /// destination's fault, and is no breach.
+    /// Returns the endpoints of `shard` that have a slow request. The time of the host's own commits does not count. If
+    /// a slow one waits for permits, that wait is its destination's fault, and is no breach.
     pub(super) fn slow_endpoints(&self, shard: ShardId) -> BTreeSet<ServedEndpoint> {
         self.log.slow_endpoints(shard, Duration::from_millis(self.envelope.load.latency_ms.into()) * SLOW_FACTOR)
     }

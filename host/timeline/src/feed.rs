@@ -1,9 +1,8 @@
-//! Reads a shard's *feed*, the stream of its new and changed message rows in sequence order, from SQL.
+//! Reads a shard's feed from SQL.
 //!
-//! A shard is a partition of the pending messages. Its owner keeps their queues in a local *index*, and runs a
-//! *session* (an event loop) that applies the pages of a [`FeedReader`] task to that index. On a database server, a
-//! change first waits in the *outbox* table, so that the transactions of all hosts do not contend for the shard's
-//! counter. Reading the feed gives those changes their sequence numbers.
+//! The session applies the pages of a [`FeedReader`] task to the index. On a database server, a change first waits in
+//! the *outbox* table, so that the transactions of all hosts do not contend for the shard's counter. Reading the feed
+//! gives those changes their sequence numbers.
 //!
 //! A reader touches the database only when the store reports something that it has not seen. One task per host runs
 //! [`poll`] for all shards, so the cost of being idle does not depend on their number.

@@ -1,4 +1,4 @@
-//! Value framing and field encoding for the index, the RocksDB database in which a shard queues its messages.
+//! Value framing and field encoding for the index.
 //!
 //! A frame is `length | crc32c | payload`. The checksum also covers the key, so a value returned under the wrong key is
 //! detected as corrupt. Every read from the index goes through [`decode`].

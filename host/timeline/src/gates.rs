@@ -1,9 +1,7 @@
 //! Keeps a snapshot of the gates and backoffs that are in the store, for all shards of a host.
 //!
-//! A *shard* is a partition of the pending messages, and its *lanes* each queue one tenant's messages to one
-//! destination. A *gate* is an operator's setting that opens, pauses or closes the lanes to a destination. A *backoff*
-//! is a pause of one [endpoint](EndpointName)'s requests, which the destination or a flow has asked for. Those requests
-//! can be spread over several shards, so the shard that is asked stores the pause for the others to observe.
+//! An endpoint's requests can be spread over several shards, so the shard that is asked for a backoff stores it for the
+//! others to observe.
 //!
 //! The snapshot is reloaded after every local change, and its version is polled for the changes of other hosts. It is
 //! also published again when a tenant changes, which makes the shards apply the tenant's suspension and weight. The
@@ -122,9 +120,8 @@ async fn refresh(
     let revision = tenants.revision();
     if published.is_none_or(|published| published.gates_version != version) {
         let rows;
-        // A failover or a restore can lose the database's latest commits. This read is *witnessed*: the host notices if
-        // anything that it has read this way is lost, and restarts. Otherwise it could keep lost gates under a version
-        // number that is used again.
+        // A failover or a restore can lose the database's latest commits. This read is witnessed, so the host restarts
+        // if what it has read is lost. Otherwise it could keep lost gates under a version number that is used again.
         (version, rows) = store.destinations().witnessed_gates().await?;
         let mut snapshot = Gates::from_iter(rows);
         for backoff in store.destinations().backoffs().await? {

@@ -1,13 +1,12 @@
 //! A shard's index of queued messages, by lane, eligibility time and expiry time.
 //!
-//! The index is a RocksDB database that is derived from the *feed*, the shard's stream of changed message rows. Only
-//! the shard's owner writes it. A lane queues one tenant's messages to one destination. Ordering keys get a lane each
-//! up to a limit, beyond which they share an *overflow* lane. `keys` lists the kinds of keys that are named below.
+//! The index is a RocksDB database that is derived from the shard's feed. Only the shard's owner writes it. Ordering
+//! keys get a lane each up to a limit, beyond which they share an overflow lane. `keys` lists the kinds of keys that
+//! are named below.
 //!
-//! A shard is a partition of the pending messages, and each period in which a host owns it has a higher *epoch*. A
-//! message is *claimed* when it is handed to the publisher. It is *expiring* if it is too close to its expiry to be
-//! sent, and is kept only to be recorded as expired. The starts and outcomes of attempts are not in the feed, so only
-//! the owner that made them writes them to its index. An index is *clean* if it is known to have them all.
+//! A message is *expiring* if it is too close to its expiry to be sent, and is kept only to be recorded as expired. The
+//! starts and outcomes of attempts are not in the feed, so only the owner that made them writes them to its index. An
+//! index is *clean* if it is known to have them all.
 //!
 //! ```text
 //!   schedule ──> queued ──claim──> in flight ──finish──> removed
@@ -20,8 +19,7 @@
 //!
 //! Invariants:
 //! - An [`IndexBatch`] is atomic: after a crash, either all or none of it is visible.
-//! - A batch includes the store's *witness*, which identifies the latest SQL commits that this host has seen. The index
-//!   is valid for any database that still contains those commits.
+//! - A batch includes the store's witness. The index is valid for any database that still contains those commits.
 //! - A mutation touches a constant number of keys, regardless of queue length.
 //! - A message is either queued (a DUE key, plus an EXPIRY key if it expires), in flight (an IN_FLIGHT key) or expiring
 //!   (an EXPIRY key). Its ENTRY key identifies the lane. In an overflow lane, a queued message has a MEMBER key, and a
@@ -105,8 +103,7 @@ pub(super) enum RebuildReason {
     VersionMismatch,
     /// A destination's ordering mode changed, so indexed messages belong in different lanes.
     OrderingChanged,
-    /// The index's epoch is not older than the current one, or an intervening owner left a newer checkpoint. A
-    /// checkpoint is a copy of the index in the object store.
+    /// The index's epoch is not older than the current one, or an intervening owner left a newer checkpoint.
     EpochMismatch,
     /// The applied sequence number is past the end of the feed, which means that the database was replaced.
     AheadOfStore,

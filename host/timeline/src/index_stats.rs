@@ -1,9 +1,9 @@
 //! Derives backpressure from RocksDB's flush and compaction backlog.
 //!
-//! Each shard (a partition of the pending messages) queues its messages in RocksDB, from a single thread. RocksDB slows
-//! and eventually stalls writes when the backlog grows. A stall would keep that thread from applying the outcomes of
-//! requests, so the shard throttles new work before that point. At the level *tight* it sends fewer messages at once.
-//! At *exhausted* it sends none, and stops taking in new ones from SQL.
+//! Each shard queues its messages in RocksDB, from a single thread. RocksDB slows and eventually stalls writes when the
+//! backlog grows. A stall would keep that thread from applying the outcomes of requests, so the shard throttles new
+//! work before that point. At the level *tight* it sends fewer messages at once. At *exhausted* it sends none, and
+//! stops taking in new ones from SQL.
 
 use forebay_core::lanes::PressureLevel;
 

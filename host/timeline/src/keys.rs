@@ -1,12 +1,9 @@
 //! Key encoding of the shard index.
 //!
-//! The index is the RocksDB database in which a shard queues its messages by lane. Ordering keys that have no lane of
-//! their own share an *overflow* lane, in which a key is identified by its hash, the *fingerprint*, and its messages
-//! are called *members*. An *epoch* numbers one period of ownership of the shard.
+//! Ordering keys that have no lane of their own share an overflow lane, in which a key is identified by its hash, the
+//! *fingerprint*, and its messages are called *members*.
 //!
-//! A shard is a partition of the pending messages, and a lane queues one tenant's messages to one destination. The
-//! index follows SQL by reading changed message rows in the order of their sequence numbers (`seq`). A message is
-//! *claimed*, or in flight, while the publisher has it.
+//! The index follows SQL by reading changed message rows in the order of their sequence numbers (`seq`).
 //!
 //! Keys start with a tag and the format version. Integers are big-endian, so byte order matches numeric order.
 //!
@@ -104,9 +101,8 @@ impl<T> IndexMut<LaneNumber> for Vec<T> {
 /// Sort key of a message within its lane's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
-    /// The *rank*: the eligibility time, less a head start that lets the requests of older runs go first. It is
-    /// constant in a serial lane, which sends strictly by `order`, so that nothing overtakes a retry. In a MEMBER key,
-    /// the fingerprint takes its place, which keeps the messages of each ordering key together.
+    /// The rank. It is constant in a serial lane, which sends strictly by `order`, so that nothing overtakes a retry.
+    /// In a MEMBER key, the fingerprint takes its place, which keeps the messages of each ordering key together.
     pub at: Timestamp,
     /// Sequence number or, in an ordered lane, the message's ordinal.
     pub order: u64,

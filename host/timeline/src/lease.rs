@@ -1,9 +1,9 @@
 //! Acquires shard leases, and has the host's heartbeat renew them.
 //!
-//! A lease is a host's exclusive right to a shard, which is a partition of the pending messages. All hosts compute the
-//! same *assignment* of shards (`placement`), and each asks only for the leases of its own. The shard's thread calls
-//! [`acquire`], and then runs [`keep`] for as long as it serves the shard. `keep` writes nothing itself. It repeatedly
-//! *offers* the lease to the host's heartbeat, which renews all offered leases in one transaction.
+//! All hosts compute the same *assignment* of shards (`placement`), and each asks only for the leases of its own. The
+//! shard's thread calls [`acquire`], and then runs [`keep`] for as long as it serves the shard. `keep` writes nothing
+//! itself. It repeatedly *offers* the lease to the host's heartbeat, which renews all offered leases in one
+//! transaction.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! Delay Shards, which decide when each message is handed to the publisher.
+//! The *timeline*: Delay Shards, which keep messages until they are due, and then hand them to the publisher.
 //!
-//! A shard is a partition of the pending messages that one host owns at a time, under a lease. Each shard is a
-//! single-writer actor with its own RocksDB index, and its event loop is called a *session*. Within a shard, a *lane*
-//! (Destination Lane) queues one tenant's messages to one destination. No other crate uses RocksDB.
+//! A *shard* is a partition of the pending messages that one host owns at a time, under a lease. Each shard is a
+//! single-writer actor with its own RocksDB index, and its event loop is called a *session*. It queues its messages in
+//! [Destination Lanes](forebay_core::model::destination_lane). No other crate uses RocksDB.
 //!
 //! ```text
 //!   SQL feed ──pages───> session ──claims──> publisher ──settlements──> session
@@ -12,11 +12,10 @@
 //!                         RocksDB
 //! ```
 //!
-//! The *feed* is a shard's stream of changed message rows. A flow's step that has to queue is a message like any other:
-//! `feed` reads it, `index` queues it in its lane, `schedule` picks the lane, and `session::claim` hands it to the
-//! publisher. A step whose lane can send it at once is *direct*, and only takes the permits (`claims::direct`). A
-//! *claim* here is of a message, not of a WorkItem, and a *settlement* is the publisher's report of what became of a
-//! claim.
+//! A flow's step that has to queue is a message like any other: `feed` reads it, `index` queues it in its lane,
+//! `schedule` picks the lane, and `session::claim` hands it to the publisher. A step whose lane can send it at once is
+//! direct, and only takes the permits (`claims::direct`). A *claim* here is of a message, not of a WorkItem, and a
+//! *settlement* is the publisher's report of what became of a claim.
 //!
 //! Invariants:
 //! - The index is derived from SQL, so deleting it loses nothing. A corrupt index is quarantined and rebuilt.
@@ -166,8 +165,7 @@ async fn check_witnesses(directory: &Path, memory: &MemoryBudget, store: &Store)
     Ok(())
 }
 
-/// Result of a request for a checkpoint: a copy of a shard's index in the object store, which spares the next owner a
-/// rebuild from SQL.
+/// Result of a request for a checkpoint.
 #[derive(Debug, Clone)]
 pub enum CheckpointOutcome {
     /// The checkpoint was created and recorded.

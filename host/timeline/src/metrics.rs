@@ -1,13 +1,7 @@
-//! The metrics of the shards, which are the partitions of the pending messages. Each shard queues its messages in
-//! *lanes*, one or more for each tenant and destination, within a RocksDB *index* that follows a *feed* of changed rows
-//! from SQL.
+//! The metrics of the shards.
 //!
 //! Label values are limited to shard ids and enums, because the recorder never forgets a series. `reports` has the
 //! series that name tenants.
-//!
-//! A due message is *claimed* for the publisher, and *admitted* by the commit that starts its attempt. A *service gap*
-//! is the time for which a lane that could send waits to be served. A *checkpoint* is a copy of an index in the object
-//! store.
 
 mod totals;
 
@@ -177,7 +171,7 @@ impl ShardMetrics {
         *self.last_failure.lock() = Some(reason);
     }
 
-    /// Counts the end of a session, which is one run of the shard's event loop, including by panic.
+    /// Counts the end of a session, including by panic.
     pub(super) fn record_exit(&self, reason: &'static str) {
         counter!(ACTOR_EXITS, "shard" => self.shard.clone(), "reason" => reason).increment(1);
     }

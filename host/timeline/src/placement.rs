@@ -1,8 +1,7 @@
 //! Writes the heartbeats that renew this host's leases, and determines which shards are assigned to it.
 //!
-//! A shard is a partition of the pending messages, which one host at a time sends from. Hosts that share a database
-//! write periodic heartbeats, and each computes the same assignment from the set of live hosts. Ownership is enforced
-//! by leases, so a stale assignment only causes delay.
+//! Hosts that share a database write periodic heartbeats, and each computes the same assignment from the set of live
+//! hosts. Ownership is enforced by leases, so a stale assignment only causes delay.
 //!
 //! A host releases a reassigned shard after a [`notice_period`], whatever is in flight. One that stops gives up all of its
 //! shards in the same way if another host serves, and keeps its heartbeat until its last attempt has an outcome.
@@ -10,9 +9,8 @@
 //! A host that cannot open a shard records a *withdrawal*, which makes every host assign that shard elsewhere. A host
 //! that has run out of disk space or file descriptors withdraws from all shards.
 //!
-//! A heartbeat also lists the host's live *epochs*: the periods of ownership whose attempts may still be in flight
-//! here. A shard's next owner waits for the outcomes of those attempts. It treats any other open attempt as lost, and
-//! may repeat it.
+//! A heartbeat also lists the host's live epochs, whose attempts may still be in flight here. A shard's next owner
+//! waits for the outcomes of those attempts. It treats any other open attempt as lost, and may repeat it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,8 +31,7 @@ use crate::watchers::spawn_watcher;
 
 /// Heartbeat interval, as a fraction of the heartbeat TTL.
 const HEARTBEAT_FRACTION: f64 = 1.0 / 6.0;
-/// The same while the store is *quiet*, which means that no host has changed the database for a few seconds. A late
-/// renewal then interrupts nothing, so it needs less of a margin.
+/// The same while the store is quiet. A late renewal then interrupts nothing, so it needs less of a margin.
 const QUIET_FRACTION: f64 = 5.0 / 12.0;
 /// Delay after a failed heartbeat, as a fraction of the heartbeat TTL.
 const RETRY_FRACTION: f64 = 1.0 / 20.0;

@@ -1,7 +1,6 @@
 //! Moves corrupt indexes aside for later analysis. A quarantined index is never reopened.
 //!
-//! An index is the RocksDB directory in which a shard (a partition of the pending messages) keeps its queues. It is
-//! derived from SQL, so the shard builds a new one and loses nothing.
+//! An index is derived from SQL, so the shard builds a new one and loses nothing.
 
 use std::path::{Path, PathBuf};
 

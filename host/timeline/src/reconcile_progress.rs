@@ -7,10 +7,8 @@
 //!                                               └─────────(head moves past that position)───────┘
 //! ```
 //!
-//! The index is the local database in which the owner of a shard (a partition of the pending messages) keeps its
-//! *lanes*, each a queue of one tenant's messages to one destination. It follows SQL through a *feed* of changed rows,
-//! but the outcomes of attempts are not in the feed. Unless the previous owner closed it cleanly, an index may
-//! therefore list a message as due that has finished, or is waiting for a retry.
+//! The index follows SQL through the feed, but the outcomes of attempts are not in the feed. Unless the previous owner
+//! closed it cleanly, an index may therefore list a message as due that has finished, or is waiting for a retry.
 //!
 //! Reconciling it up front would delay all delivery in proportion to the due backlog. Instead each queue is reconciled
 //! lazily, one page at a time, and served up to the reconciled position. Lanes that an operator has paused or closed

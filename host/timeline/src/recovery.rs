@@ -1,9 +1,9 @@
 //! Recovers attempts that have started, but whose outcome no host will record, for example after a crash.
 //!
-//! The owner of a shard (a partition of the pending messages) finds them as rows in the state `publishing`
-//! (`session::resolve`). Such an attempt may or may not have reached its destination, so the destination's policy for
-//! uncertain attempts applies: retry the message, hold it for an operator, or fail it. A write that is not safe to repeat
-//! is never retried. The result is recorded in SQL before the shard's local queues are updated.
+//! The owner of a shard finds them as rows in the state `publishing` (`session::resolve`). Such an attempt may or may
+//! not have reached its destination, so the destination's policy for uncertain attempts applies: retry the message,
+//! hold it for an operator, or fail it. A write that is not safe to repeat is never retried. The result is recorded in
+//! SQL before the shard's local queues are updated.
 //!
 //! A *timer* is a message that is delivered to a flow of this system, not over the network. Its attempt is never
 //! uncertain. Firing a timer commits in one transaction with its outcome, so a timer without an outcome has not fired.
@@ -46,7 +46,7 @@ pub(super) async fn recover_attempts(
 ) -> Result<(), StoreError> {
     let unrepeatable = unrepeatable_steps(store, destinations, &rows).await?;
     rows.sort_by_key(|row| row.admitted_epoch);
-    // An epoch is one period of ownership of the shard. The attempts of each are recorded together.
+    // The attempts of each epoch are recorded together.
     for rows in rows.chunk_by_mut(|a, b| a.admitted_epoch == b.admitted_epoch) {
         let epoch = rows[0].admitted_epoch;
         tracing::info!(

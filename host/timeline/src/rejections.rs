@@ -1,9 +1,8 @@
 //! Retries a message at once when the credential that its destination rejected has been replaced (CRD-23).
 //!
-//! The row of such a message has the *fingerprint* (a hash) of the credential that it was sent with. The pending
-//! messages are partitioned into *shards*, and a background task on each shard's owner scans those rows. It compares
-//! each fingerprint with that of the credential that it would send now. It therefore does not matter how, where or when
-//! the credential was replaced.
+//! The row of such a message has the fingerprint of the credential that it was sent with. A background task on each
+//! shard's owner scans those rows. It compares each fingerprint with that of the credential that it would send now. It
+//! therefore does not matter how, where or when the credential was replaced.
 //!
 //! Invariant: only the host that would make the next attempt compares. Hosts may differ in their configuration or
 //! secret files, and would otherwise keep retrying each other's messages.

@@ -1,9 +1,8 @@
 //! Passes shard leases between the shards that own them and the host's heartbeat, which renews them all at once.
 //!
-//! A shard is a partition of the pending messages, which has its own thread on the host that holds its lease. That
-//! thread keeps *offering* the lease for renewal (`lease::keep`). The heartbeat (`placement`) renews the offers that
-//! have not lapsed, and sends each result back as a [`LeaseState`]. A shard whose thread hangs stops offering, and so
-//! loses its lease.
+//! A shard has its own thread on the host that holds its lease. That thread keeps *offering* the lease for renewal
+//! (`lease::keep`). The heartbeat (`placement`) renews the offers that have not lapsed, and sends each result back as a
+//! [`LeaseState`]. A shard whose thread hangs stops offering, and so loses its lease.
 //!
 //! Invariant: the local deadline of a lease is earlier than its expiry in the store. It is measured on the monotonic
 //! clock from before the request was sent. An owner that fails to renew therefore stops before the next owner can

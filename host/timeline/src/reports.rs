@@ -1,7 +1,6 @@
 //! Keeps each shard's latest report on its lanes, summed up by [endpoint](EndpointName).
 //!
-//! A shard is a partition of the pending messages, and a lane is one of an endpoint's queues in it. A tenant's lanes
-//! are served round robin, and a *turn* is one lane's chance to send.
+//! A tenant's lanes are served round robin, and a *turn* is one lane's chance to send.
 //!
 //! A shard replaces its report about once a second. The reports are read for the metrics, for health findings about
 //! lanes that have waited long, for the heartbeat, which tells other hosts why lanes are blocked, and for the record of

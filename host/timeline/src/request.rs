@@ -1,9 +1,7 @@
 //! Requests to a locally owned shard from operators and the watchdog, and their responses.
 //!
-//! A shard is a partition of the pending messages. Its *session* is the event loop that runs while this host owns it,
-//! and queues the messages by *lane* (tenant and destination) in a local *index*, which follows a *feed* of changed
-//! rows from SQL. The *watchdog* periodically compares SQL with the session's answers, and restarts the session or
-//! rebuilds the index if messages are stuck.
+//! The watchdog periodically compares SQL with the session's answers, and restarts the session or rebuilds the index if
+//! messages are stuck.
 //!
 //! The session serves each [`ShardRequest`] between its other work, and visits a limited number of lanes at a time.
 //! Each view is a consistent snapshot, but different views may be taken at different times.
@@ -55,9 +53,8 @@ pub(super) struct Audit {
     pub applied: u64,
     /// Whether backpressure from the index holds back the feed. The watchdog then does not count the feed as stalled.
     pub is_feed_paused: bool,
-    /// The number of claims that the session has made, or `None` while one is outstanding. A claim is a message that
-    /// has been handed to the publisher. If two audits have the same number, the session was idle in between, so it has
-    /// overlooked any message that is `Ready`.
+    /// The number of claims that the session has made, or `None` while one is outstanding. If two audits have the same
+    /// number, the session was idle in between, so it has overlooked any message that is `Ready`.
     pub idle_after: Option<u64>,
     /// One verdict per message, or `None` while the session is catching up or the clock is untrusted.
     pub verdicts: Option<Vec<Verdict>>,

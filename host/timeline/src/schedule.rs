@@ -1,10 +1,10 @@
 //! Decides which of a shard's lanes is served next, by deficit round robin over tenants, destinations,
 //! connections and lanes.
 //!
-//! A lane queues one tenant's messages to one destination, and is *active* while it is in the round robin. The index
-//! keeps a *ready set*, which orders the lanes by the time at which they may have a message to send. A lane is
-//! activated when [`Schedule::discover`] reaches it in that set, or when it changes and its ready time has already
-//! passed. It is deactivated when its queue is empty, its head is not due, or the lane itself is blocked.
+//! A lane is *active* while it is in the round robin. The index keeps a *ready set*, which orders the lanes by the time
+//! at which they may have a message to send. A lane is activated when [`Schedule::discover`] reaches it in that set, or
+//! when it changes and its ready time has already passed. It is deactivated when its queue is empty, its head is not
+//! due, or the lane itself is blocked.
 //!
 //! All lanes of one tenant, destination and connection share an *endpoint*. A blocked endpoint is *parked* as a whole:
 //! the round robin skips it, and its lanes keep their positions. An endpoint is parked while it waits for one of the
@@ -13,10 +13,9 @@
 //! An endpoint has up to two unordered lanes, one of them for bulk runs. These *siblings* share its limits, so a change
 //! in one can block or unblock the other.
 //!
-//! The shard (a partition of the pending messages) *claims* a message to hand it to the publisher, in *turns* of
-//! bounded work. A claim takes two permits: one of its lane's limit on requests in flight, and one of the host's. A
-//! lane's *gate* is the setting by which an operator pauses or closes it. After a crash or a takeover, the index may
-//! lack the outcomes of attempts, so a lane is first *reconciled* with SQL, and counts as *recovering* until then.
+//! The shard claims messages in *turns* of bounded work. A claim takes two permits: one of its lane's limit on requests
+//! in flight, and one of the host's. After a crash or a takeover, the index may lack the outcomes of attempts, so a
+//! lane is first *reconciled* with SQL, and counts as *recovering* until then.
 
 mod changes;
 mod doubt;
@@ -375,8 +374,8 @@ impl Schedule {
         self.endpoints.endpoint(self.lane_endpoint(number)).shared_limits()
     }
 
-    /// Returns `true` if the lane's endpoint has failed so often that it suspects its backlog of containing *poison*
-    /// messages, which always fail (see `doubt`).
+    /// Returns `true` if the lane's endpoint has failed so often that it suspects its backlog of containing poison
+    /// messages (see `doubt`).
     pub(super) fn is_in_doubt(&self, number: LaneNumber) -> bool {
         self.endpoints.endpoint(self.lane_endpoint(number)).in_doubt_since().is_some()
     }
@@ -707,8 +706,8 @@ impl Schedule {
 }
 
 /// Returns a lane's gate, which is at least paused while its tenant is not active, or while all work is held after a
-/// restore of the database. A lane of timers, which are messages to the flows of a pack (a connector), is also paused
-/// while its tenant no longer uses that pack.
+/// restore of the database. A lane of timers, which are messages to the flows of a pack, is also paused while its
+/// tenant no longer uses that pack.
 fn effective_gate(gates: &Gates, tenants: &TenantDirectory, name: &LaneName) -> Gate {
     let is_postponed =
         tenants.postpones_messages(&name.tenant) || tenants.postpones_timers(&name.tenant, &name.destination);

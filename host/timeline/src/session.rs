@@ -1,14 +1,12 @@
 //! The event loop for one period of shard ownership.
 //!
-//! A shard is a partition of the pending messages, and each period of ownership has a number, its *epoch*. The owner
-//! queues the messages in a local *index*, by *lane* (tenant and destination). It *claims* a due message to hand it to
-//! the publisher, which *admits* it, by a commit that starts the attempt, and then sends it. The clock is *untrusted*
-//! just after a jump, and while it cannot be read precisely enough to tell what is due.
+//! The session claims a due message to hand it to the publisher, which admits it and then sends it. The clock is
+//! *untrusted* just after a jump, and while it cannot be read precisely enough to tell what is due.
 //!
-//! A session is the only writer of the shard's index. Its work is divided into *work classes*, such as outcomes, the
-//! feed (the stream of changed message rows), expiry, claiming and operator requests. Each [`Session::tick`] checks the
-//! lease and the clock, and then gives the next class one *turn*, which is a bounded amount of work. When no class has
-//! work, the session sleeps until it is notified or the next message is due.
+//! A session is the only writer of the shard's index. Its work is divided into work classes, such as outcomes, the
+//! feed, expiry, claiming and operator requests. Each [`Session::tick`] checks the lease and the clock, and then gives
+//! the next class one *turn*, which is a bounded amount of work. When no class has work, the session sleeps until it is
+//! notified or the next message is due.
 //!
 //! Each kind of work is a component that owns its timers and cursors. Components do not call each other or the
 //! session, which lends them the [`Queues`] for one turn at a time.
@@ -17,8 +15,7 @@
 //! - Nothing is claimed while the clock is untrusted or the lease deadline has passed. Commands are still applied.
 //! - A claim is written to the index before it reaches the publisher. An outcome is recorded in SQL before it reaches
 //!   the index. The exception is a direct claim, for a flow's step that bypasses the queue (see `claims::direct`).
-//! - Settlements (the publisher's reports on claims) and configuration changes that have arrived are applied before a
-//!   new step is claimed.
+//! - Settlements and configuration changes that have arrived are applied before a new step is claimed.
 
 mod audit;
 mod backpressure;
@@ -180,7 +177,7 @@ impl<'s> Session<'s> {
     /// uncertain.
     ///
     /// An index that was not closed cleanly `may_be_stale`, because outcomes are not in the feed. Each of its queues is
-    /// then *reconciled*, or compared with SQL, when it is about to be served.
+    /// then reconciled when it is about to be served.
     pub(super) async fn recover(&mut self, may_be_stale: bool) -> Result<(), SessionEnd> {
         let lease = self.lease.lease();
         if may_be_stale {

@@ -6,15 +6,13 @@
 //!       └─────────────┴────────────┘ (store error, lease lost, index error)
 //! ```
 //!
-//! A shard is a partition of the pending messages, and a *session* is the event loop that serves it under one lease.
-//! Its RocksDB index is restored from the local disk, or else from a checkpoint in the object store, or else rebuilt
-//! from the *feed*, which is the shard's message rows in sequence order.
+//! A shard's RocksDB index is restored from the local disk, or else from a checkpoint in the object store, or else
+//! rebuilt from the feed.
 //!
 //! A corrupt index is *quarantined*, which moves it aside. After repeated index errors, a host that shares its store
 //! *withdraws* from the shard, so that another host can take it.
 //!
-//! Each acquisition of the lease has a new *epoch* number. A *placement*, which all hosts compute from their
-//! heartbeats, says which host should have the shard.
+//! A *placement*, which all hosts compute from their heartbeats, says which host should have the shard.
 //!
 //! Each shard runs on its own thread. RocksDB calls normally take microseconds but can block on a flush or compaction,
 //! and such a stall must not delay other shards or intake. Store I/O and timers are still driven by the main tokio
@@ -289,8 +287,8 @@ impl Shard {
             restored = self.open_index(lease, destinations, feed) => restored?,
             () = stop.cancelled() => return Err(SessionEnd::Stopped),
         };
-        // From now on, each change of the index stores a *witness*: the latest commits that this host has seen.
-        // `check_witness` uses it when the index is next opened.
+        // From now on, each change of the index stores a witness. `check_witness` uses it when the index is next
+        // opened.
         restored.index.follow(store.rewinds().subscribe_witness());
         let restored_from = restored.source;
         // The outcomes of attempts are not in the feed. An index has them all only if it is built from SQL now, or was

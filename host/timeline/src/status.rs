@@ -1,7 +1,7 @@
 //! The status of one shard, which its thread writes, and the `Timeline` handle and the watchdog read.
 //!
 //! A shard is *active* if this host is delivering its messages, and *remote* if another host owns it. The status also
-//! carries requests the other way, to the *session*, which is the event loop that runs while this host owns the shard.
+//! carries requests the other way, to the session.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

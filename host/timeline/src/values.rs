@@ -1,14 +1,12 @@
 //! The values in a shard's RocksDB index, and their binary encoding. `keys` lists which key has which value.
 //!
 //! The main one is [`Entry`], which has what the shard needs to schedule a message without reading its row. A lane's
-//! queue is sorted by *rank*: the time at which a message is eligible, less a *head start* that lets the steps of older
-//! runs go first. A *serial* lane instead sends its messages strictly in order. An *overflow* lane is shared by many
-//! ordering keys, each identified by a *fingerprint* (a hash), and their messages are called its *members*.
+//! queue is sorted by rank. A *serial* lane instead sends its messages strictly in order. An overflow lane is shared by
+//! many ordering keys, each identified by a fingerprint.
 //!
-//! A *lane* queues one tenant's messages to one destination, and a *step* is a request or timer of a flow. The index
-//! follows the *feed*, a stream of changed message rows. Names in capitals are kinds of keys: ENTRY finds a message by
-//! its ID, DUE is its place in its lane's queue, MEMBER is its place in an overflow lane, KEY describes an ordering key
-//! there, LANE a lane, ORDER a destination's ordering mode, and STATE the index itself.
+//! The index follows the feed. Names in capitals are kinds of keys: ENTRY finds a message by its ID, DUE is its place
+//! in its lane's queue, MEMBER is its place in an overflow lane, KEY describes an ordering key there, LANE a lane,
+//! ORDER a destination's ordering mode, and STATE the index itself.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -166,8 +164,8 @@ impl Entry {
         Self { eligible_at: Timestamp::MAX, expire_at: None, retried: false, ..*self }
     }
 
-    /// Identifies a claim, the taking of this version of the message for sending. A message can be requeued while an
-    /// earlier version is still being sent, so its ID is not enough.
+    /// Identifies a claim. A message can be requeued while an earlier version is still being sent, so its ID is not
+    /// enough.
     pub(super) fn claim_key(&self) -> ClaimKey {
         ClaimKey { id: self.id, generation: self.generation, seq: self.seq }
     }

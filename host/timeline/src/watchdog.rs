@@ -1,10 +1,10 @@
 //! The timeline's part of the watchdog, which notices a shard that has stopped delivering, and repairs it (OBS-9).
 //!
-//! A change of a message waits in the *outbox* table until it gets a sequence number, which puts it into the shard's
-//! *feed*. The shard's *session* (its event loop) applies the feed to its index. Each round reads the shards' feed
-//! positions and a page of their unfinished messages from the primary database, and asks the sessions about those that
-//! are due. A message that its session cannot account for is a *suspect*. A feed that stays stalled restarts the
-//! session, and suspects that last rebuild the index.
+//! A change of a message waits in the outbox table until it gets a sequence number, which puts it into the shard's
+//! feed. The shard's session applies the feed to its index. Each round reads the shards' feed positions and a page of
+//! their unfinished messages from the primary database, and asks the sessions about those that are due. A message that
+//! its session cannot account for is a *suspect*. A feed that stays stalled restarts the session, and suspects that
+//! last rebuild the index.
 //!
 //! Invariants that rule out false alarms:
 //! - A suspect's row is read before and after the session is asked, and is the same both times.
@@ -58,7 +58,7 @@ pub struct ShardRound {
 #[derive(Default)]
 struct Watch {
     /// For how long the shard has had no owner. A stopwatch starts again whenever its value changes, which here is the
-    /// lease's *epoch*, the number of its latest acquisition.
+    /// lease's epoch.
     unowned: Stopwatch<u64>,
     /// For how long the index has stayed at one position although it should advance. The position is `None` if the
     /// session does not reply.

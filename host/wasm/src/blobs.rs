@@ -1,10 +1,10 @@
 //! Implements the import `steps.read-blob`, the only one that waits for I/O.
 //!
-//! A *blob* is a response body that is kept in the object store. A *guest*, which is a pack's code, must get the same
-//! results whenever it is executed again (GST-5). A blob never changes, so reading one is safe.
+//! A guest must get the same results whenever it is executed again (GST-5). A blob never changes, so reading one is
+//! safe.
 //!
-//! The wait counts against the deadline of the current *segment* (the guest's execution between two awaits), which
-//! bounds how long the guest keeps its instance. The guest uses neither a thread nor its share of the CPU meanwhile.
+//! The wait counts against the deadline of the current segment, which bounds how long the guest keeps its instance. The
+//! guest uses neither a thread nor its share of the CPU meanwhile.
 
 use std::error::Error;
 use std::fmt::Display;

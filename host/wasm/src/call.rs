@@ -1,4 +1,4 @@
-//! A single call into a guest (a pack's code), with its own wasmtime store, instance and resource limits.
+//! A single call into a guest, with its own wasmtime store, instance and resource limits.
 //!
 //! `generation` makes every call through [`PermitSource::call`]. The guest computes in time slices (see `cores`), and
 //! traps once its deadline has passed.
@@ -8,8 +8,8 @@
 //!                      └───────────── time slices, deadline, fuel, limiter ─────────────┘
 //! ```
 //!
-//! Fuel, the deadline and the log budget apply to a *segment*, which is what the guest executes between two awaits.
-//! Only the export `run` can have more than one (see `instance`).
+//! Fuel, the deadline and the log budget apply to a segment. Only the export `run` can have more than one (see
+//! `instance`).
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -50,7 +50,7 @@ pub(super) struct InstancePool {
     pub(super) blobs: OnceLock<Arc<dyn BlobSource>>,
 }
 
-/// Where the calls of one generation (installed version of a pack) and tenant get their permits.
+/// Where the calls of one generation and tenant get their permits.
 #[derive(Clone)]
 pub(super) struct PermitSource {
     pub(super) pool: Arc<InstancePool>,

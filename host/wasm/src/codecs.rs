@@ -1,8 +1,8 @@
 //! The `codecs` import: text encodings and digests, which would be slow or large inside an interpreter.
 //!
-//! Results depend only on the input from the guest (a pack's code), so they are the same whenever a flow is executed
-//! again. Work is charged to the guest's fuel, wasmtime's budget of instructions, so a loop of calls is bounded like
-//! any other. Wasmtime bounds the arguments of a call (see `call`), and a result is at most three times as large.
+//! Results depend only on the input from the guest, so they are the same whenever a flow is executed again. Work is
+//! charged to the guest's fuel, so a loop of calls is bounded like any other. Wasmtime bounds the arguments of a call
+//! (see `call`), and a result is at most three times as large.
 
 use hmac::digest::{Digest, FixedOutput, Update, block_api::BlockSizeUser};
 use hmac::{KeyInit, SimpleHmac};

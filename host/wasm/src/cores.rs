@@ -6,9 +6,9 @@
 //! - The tenant that has computed least goes first, so a tenant gains nothing from running more or shorter calls.
 //! - A call is *long* once it has computed for a tick. One tenant's long calls leave a core free, for short calls, for
 //!   other tenants and for the rest of the host.
-//! - A tenant's slices rotate among its *queues*, one for each pack and queue class (a run's priority). Endless loops
-//!   in one queue therefore neither delay the tenant's other work, nor make it occupy another pack's *executors* for
-//!   longer. Those are the limited tasks that each execute one flow at a time.
+//! - A tenant's slices rotate among its *queues*, one for each pack and queue class. Endless loops in one queue
+//!   therefore neither delay the tenant's other work, nor make it occupy another pack's *executors* for longer. Those
+//!   are the limited tasks that each execute one flow at a time.
 //! - A queue's slices alternate between its oldest call and the one that has computed least. Endless loops thus reach
 //!   their deadlines one after another and free their executors, while new calls overtake them.
 //!

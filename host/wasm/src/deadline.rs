@@ -1,7 +1,7 @@
-//! The time limit on a *segment*, which is what a guest executes between two awaits.
+//! The time limit on a segment.
 //!
-//! Unlike a fixed instant, a [`Deadline`] is paused while the host keeps the guest (a pack's code) waiting for a core,
-//! an instance or memory.
+//! Unlike a fixed instant, a [`Deadline`] is paused while the host keeps the guest waiting for a core, an instance or
+//! memory.
 //!
 //! The host can fetch the data that several flows need in one request, called a *read*. A read combines the deadlines
 //! of those flows, so one value can have several countdowns.

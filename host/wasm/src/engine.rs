@@ -44,8 +44,7 @@ pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
 pub(super) const KEPT_BYTES_MAX: u64 = 512 * 1024;
 const WASM_PAGE_BYTES: u64 = 64 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
-/// Once this many slots are idle, a generation (a loaded version of a pack) takes over one of them, instead of a slot
-/// that has never been used.
+/// Once this many slots are idle, a generation takes over one of them, instead of a slot that has never been used.
 ///
 /// The slots of an unloaded generation stay resident. With wasmtime's default of 100, rollouts add up to 50 MiB.
 const IDLE_SLOTS_MAX: u32 = 32;

@@ -27,7 +27,7 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
         return Err(bad_output(format!("cannot forward {} bytes (maximum {FORWARD_BYTES_MAX})", event.body.len())));
     }
     // An ordered destination gets messages with the same ordering key one after another. If all events of the route
-    // must stay in order, they share one key. Otherwise only those about the same object, their *source*, do.
+    // must stay in order, they share one key. Otherwise only those of the same source do.
     let is_serial = manifest.routes.iter().any(|route| route.path == event.route && route.ordering == Ordering::Route);
     let ordering_key = if is_serial { Some(event.route.to_string()) } else { event.source_key.clone() };
     let headers = headers(event);

@@ -1,4 +1,4 @@
-//! Loads *generations*, the installed versions of packs, into the shared wasmtime engine, and calls their exports.
+//! Loads generations into the shared wasmtime engine, and calls their exports.
 //!
 //! [`GuestHost::load`] compiles and links a component, and makes a *trial* instantiation, so that a broken pack fails
 //! then instead of at its first event. The executor then calls the [`LoadedGeneration`]. For each event, `prepare`
@@ -115,8 +115,7 @@ impl GuestHost {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Lets flows read blobs, the response bodies that are kept in the object store, from `source`. Only the first call
-    /// has an effect.
+    /// Lets flows read blobs from `source`. Only the first call has an effect.
     pub fn set_blobs(&self, source: Arc<dyn BlobSource>) {
         self.shared.pool.blobs.get_or_init(|| source);
     }
@@ -126,8 +125,7 @@ impl GuestHost {
         self.shared.pool.waiting.clone()
     }
 
-    /// Returns the memory budget that executing runs share with *resident* ones, which wait with their instances still
-    /// in memory.
+    /// Returns the memory budget that executing runs share with resident ones.
     pub fn memory(&self) -> &Arc<MemoryBudget> {
         &self.shared.pool.memory
     }
@@ -317,10 +315,9 @@ impl LoadedGeneration {
         self.number
     }
 
-    /// Calls `prepare` if the pack has *readers*, which its manifest declares for data that the host fetches before a
-    /// flow begins.
+    /// Calls `prepare` if the pack has readers.
     ///
-    /// The first *segment* of `run`, which lasts until its first await, shares `deadline` with this call.
+    /// The first segment of `run` shares `deadline` with this call.
     ///
     /// # Errors
     ///

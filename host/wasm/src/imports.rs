@@ -1,9 +1,8 @@
 //! [`CallState`], the data in a guest call's wasmtime store, and the imports that need nothing else: `log`, `config`,
 //! `clock` and `diagnostics`.
 //!
-//! A *segment* is what a guest executes between two awaits. In a *journal replay*, the host executes earlier segments
-//! again to rebuild a flow's state, and their log lines are then dropped. A *trial* instantiates a pack once while it
-//! is loaded.
+//! In a journal replay, the log lines of earlier segments are dropped. A *trial* instantiates a pack once while it is
+//! loaded.
 //!
 //! Invariants:
 //! - Imports return the same values in every journal replay (GST-5). Only `steps.read-blob` performs I/O.

@@ -1,14 +1,12 @@
-//! A call of the guest's export `run`, which pauses whenever the flow awaits a step, such as a request or a sleep.
+//! A call of the guest's export `run`, which pauses whenever the flow awaits a step.
 //!
-//! What the guest executes between two awaits is a *segment*. The call is a future that owns the wasmtime store and the
-//! guest's stack. Its *holder*, whoever has the [`Instance`], polls it, so a segment needs neither a task nor another
-//! thread.
+//! The call is a future that owns the wasmtime store and the guest's stack. Its *holder*, whoever has the [`Instance`],
+//! polls it, so a segment needs neither a task nor another thread.
 //!
 //! The import `steps.next` leaves a [`Pause`] in a mailbox and returns `Pending` without a waker. The holder takes the
 //! pause, and polls again only after it has left a [`Resumption`], or to unwind the guest. During a long wait, the
 //! holder *parks* the instance, which keeps its memory but gives up its permits. The *permits* are its places in the
-//! limits on executing instances, per pack, per tenant and per host. A guest computes only during a *time slice*, which
-//! is its turn on one of the cores that all tenants share.
+//! limits on executing instances, per pack, per tenant and per host. A guest computes only during a time slice.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -265,8 +263,7 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
 
 /// Ends the segment, and begins the next one when the holder polls again.
 ///
-/// `timer` is a timeout for this wait, in milliseconds. The guest gets one *completion*: the outcome of a step, or the
-/// news that the timer has fired.
+/// `timer` is a timeout for this wait, in milliseconds. The guest gets one completion.
 async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> wasmtime::Result<(steps::Completion,)> {
     let mut steps = store.data_mut().steps.take().ok_or_else(outside_run)?;
     let fuel = end_segment(store.as_context_mut());
@@ -296,7 +293,7 @@ async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> 
     Ok((lower_completion(completion),))
 }
 
-/// Implements `steps.read-blob`, which reads a range of a *blob*: a response body that is kept in the object store.
+/// Implements `steps.read-blob`, which reads a range of a blob.
 async fn read_blob(
     mut store: StoreContextMut<'_, CallState>,
     (id, offset, length): (String, u64, u32),

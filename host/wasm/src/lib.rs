@@ -1,13 +1,12 @@
 //! Validates and runs packs as WebAssembly components. No other crate uses wasmtime.
 //!
-//! A *pack* is a connector's manifest and code, a *generation* is one installed version of it, and a *guest* is its
-//! code as it runs in the sandbox. A *flow* is a function of the pack that handles an event. [`GuestHost`] loads
-//! generations, and the executor calls them through [`LoadedGeneration`]. A [`Run`] resumes a guest from its *journal*,
-//! the recorded outcomes of the steps that it has asked the host to carry out. *Fuel* is wasmtime's measure of
-//! computation, roughly in instructions.
+//! A *guest* is a pack's code as it runs in the sandbox. A *flow* is a function of the pack that handles an event.
+//! [`GuestHost`] loads [generations](forebay_core::model::generation), and the executor calls them through
+//! [`LoadedGeneration`]. A [`Run`] resumes a guest from its journal. *Fuel* is wasmtime's measure of computation,
+//! roughly in instructions.
 //!
-//! An event's *source* is the object that it is about, such as one order. A flow can keep one *state* document for each
-//! source, and can set named *timers* for it, which run the flow again when they are due.
+//! A flow can keep one *state* document for each source, and can set named timers for it, which run the flow again when
+//! they are due.
 //!
 //! Invariants:
 //! - Every call runs in a fresh instance with size limits, and with a fuel limit and a deadline between

@@ -54,9 +54,8 @@ impl LogBuffer {
 
     /// Returns all tags of the execution.
     ///
-    /// Stored tags stay here. A guest that has left memory is rebuilt by a journal replay, which executes its code from
-    /// the start and so adds all of its tags again. The flow must reach the limit on tags at the same point with and
-    /// without that.
+    /// Stored tags stay here. A journal replay adds all of a guest's tags again. The flow must reach the limit on tags
+    /// at the same point with and without that.
     pub fn tags(&self) -> Tags {
         self.tags.lock().clone()
     }

@@ -450,8 +450,8 @@ impl RawBuild {
 
 /// Checks that the flows of one source never overlap, which is what protects its state.
 ///
-/// A *source* is the object that an event is about. Its flows read and replace one state document, so they must run one
-/// after another, also while one of them waits for a retry. A route of signals is exempt, because it starts no flow.
+/// A source's flows read and replace one state document, so they must run one after another, also while one of them
+/// waits for a retry. A route of signals is exempt, because it starts no flow.
 fn require_serial(route: Route) -> Result<Route, Invalid> {
     if route.signal.is_some() {
         return Ok(route);

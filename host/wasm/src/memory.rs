@@ -1,10 +1,9 @@
 //! The one budget for the memory of all guests, whether they are executing or resident (GST-13).
 //!
-//! A *resident* run waits for a step with its instance still in memory. Such runs are a cache, so they get what
-//! executing guests leave, and are evicted when those grow. Each executing guest has a [`Charge`]. It may grow at once
-//! if its *holder*, the pair of its tenant and pack, then has at most [`HELD_PER_FREE`] times what remains free. This
-//! is the dynamic threshold with which network switches share their buffers: one holder can use most of the budget, but
-//! never all.
+//! Resident runs are a cache, so they get what executing guests leave, and are evicted when those grow. Each executing
+//! guest has a [`Charge`]. It may grow at once if its *holder*, the pair of its tenant and pack, then has at most
+//! [`HELD_PER_FREE`] times what remains free. This is the dynamic threshold with which network switches share their
+//! buffers: one holder can use most of the budget, but never all.
 //!
 //! Any other guest waits. Guests that wait for each other's memory would never go on, so one of them at a time gets the
 //! *overdraft*, with which it can grow up to its pack's own limit. The total thus exceeds the budget by at most one guest.

@@ -1,12 +1,8 @@
 //! Validates the steps that a guest starts, and describes them in error messages.
 //!
-//! A *step* is something that the host carries out and records for a flow, such as a request, a sleep or a child run.
-//! The guest is untrusted, so [`validate_step`] checks each one against the pack's manifest and the host's limits while
-//! it converts the WIT type to an [`Operation`]. An invalid step fails the run with a message for the pack's author.
-//!
-//! *Records* are JSON documents that flows keep in the host's database, by key. A *signal* ends a wait with the same
-//! name and key, and a *callback* is a secret URL whose request arrives as such a signal. A *blob* is a response body
-//! that is kept in the object store, and an *attachment* inserts a range of one into the body of a request.
+//! The guest is untrusted, so [`validate_step`] checks each step against the pack's manifest and the host's limits
+//! while it converts the WIT type to an [`Operation`]. An invalid step fails the run with a message for the pack's
+//! author.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -447,8 +443,7 @@ pub fn describe_operation(operation: &Operation) -> String {
 
 /// Lists the options that are set and that a journal replay compares, each after a comma.
 ///
-/// A *journal replay* executes a flow from the start against its recorded steps, and fails if a step differs. The error
-/// describes both versions, so whatever can differ has to show.
+/// A journal replay fails if a step differs. The error describes both versions, so whatever can differ has to show.
 fn describe_options(StepRequest { report_uncertain, options, .. }: &StepRequest) -> String {
     let RequestOptions { manual_redirect, store, attachments, .. } = options;
     let blobs = format!(", blobs {}", digest(format!("{attachments:?}").as_bytes()));

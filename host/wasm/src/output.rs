@@ -3,9 +3,6 @@
 //! [`validate_result`] checks the result of a flow: its messages, timers and state. [`validate_reads`] checks the keys
 //! that the export `prepare` asks to have read. The guest is untrusted, and a violation fails its run with a message
 //! for the pack's author. Output that passes validation can always be stored and sent.
-//!
-//! *State* is the one document that a pack may keep for each object that its events are about, and a *timer* runs the
-//! flow again later. A *reader* is an API from which the host fetches records by key before the flow runs.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Makes a running guest yield often, and traps it once its deadline has passed (GST-2).
 //!
 //! A yield only returns to `cores`, which shares the CPU among guests and decides whether this one's turn, its *time
-//! slice*, is over. *Fuel* is wasmtime's count of the instructions that a guest executes. A guest yields in two cases:
+//! slice*, is over. A guest yields in two cases:
 //!
 //! - The guest has used [`FUEL_PER_YIELD`]. Wasmtime charges bulk operations by their size, so that covers all of the
 //!   guest's own work. Wasmtime's epoch interruption would do the same, but would instrument every loop a second time.

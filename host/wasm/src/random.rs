@@ -43,8 +43,8 @@ pub struct RandomSeed {
 impl RandomSeed {
     /// Derives the seed of an original run from its seed key. It reveals nothing about the key or other seeds.
     ///
-    /// An *original* run is one that is no replay. The *seed key* is a secret that all hosts share, and that is stored
-    /// encrypted in the database. Each run records the number of the key that was the newest when it was created.
+    /// An *original* run is one that is no replay. Each run records the number of the key that was the newest when it
+    /// was created.
     ///
     /// The seed depends on the identity of the Event rather than on its ID, so an Event that the database has lost gets
     /// the same seed when it is received again (STP-14).
@@ -113,8 +113,8 @@ impl Sequences {
         Self { call, seed, segment: 0, numbers: 0, blocks: Some(0) }
     }
 
-    /// Creates the sequence of a *batch read*, which fetches records for many events in one request. It belongs to no
-    /// single run, so its seed is only a digest of what it reads.
+    /// Creates the sequence of a batch read. It belongs to no single run, so its seed is only a digest of what it
+    /// reads.
     pub(super) fn without_secret(call: &'static str, seed: [u8; 32]) -> Self {
         Self { blocks: None, ..Self::new(call, RandomSeed::new(seed)) }
     }

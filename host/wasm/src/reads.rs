@@ -1,8 +1,7 @@
 //! Validates what a guest returns for a *batch read*, which fetches the records for many events' keys in one request.
 //!
 //! The guest's export `encode-read` builds the request for a list of keys, the executor sends it, and `decode-read`
-//! extracts the records from the response. A *reader* is the manifest's declaration of such an API. This module
-//! performs no network I/O.
+//! extracts the records from the response. This module performs no network I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

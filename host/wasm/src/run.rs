@@ -1,9 +1,9 @@
-//! Drives a guest through its *journal*, the recorded steps of its run with their outcomes.
+//! Drives a guest through its journal.
 //!
 //! A guest executes in *segments*, each of which ends when it awaits a step or returns. A [`Run`] checks the steps that
-//! each segment starts against the journal, and resumes the guest for as long as the journal has outcomes, or
-//! *completions*, for it. This *journal replay* rebuilds the state of a flow that has run before. A guest that starts
-//! another step than the recorded one has *diverged*, and fails. The comparison does not rely on the guest or its SDK.
+//! each segment starts against the journal, and resumes the guest for as long as the journal has completions for it.
+//! This journal replay rebuilds the state of a flow that has run before. A guest that starts another step than the
+//! recorded one has *diverged*, and fails. The comparison does not rely on the guest or its SDK.
 //!
 //! Starting a step sends nothing. New steps collect in the [`Cursor`]. The executor calls [`Run::advance`], and commits
 //! them once the run suspends. The cursor is the guest's position in the journal. It does no I/O, and has only digests

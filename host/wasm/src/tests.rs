@@ -1,4 +1,4 @@
-//! Tests that run the example packs and hand-written components in a real engine.
+//! Tests that run the example packs and components in WAT in a real engine.
 
 mod batch_reads;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]

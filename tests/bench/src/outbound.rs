@@ -1,5 +1,4 @@
-//! Harness for the benchmarks `timeline` and `neighbours`: a store, a timeline (which keeps messages until they are
-//! due) and in-process destinations.
+//! Harness for the benchmarks `timeline` and `neighbours`: a store, a timeline and in-process destinations.
 //!
 //! Everything except the network call is measured. Each message ID starts with its due time in milliseconds, which lets
 //! a destination compute the message's lateness.

@@ -1,4 +1,4 @@
-//! `forebay-bench timeline`: performance of the timeline, which keeps messages until they are due, with many pending.
+//! `forebay-bench timeline`: performance of the timeline, with many pending messages.
 //!
 //! Measures bulk scheduling, memory use, publish throughput, lateness, and the time from a restart to the first
 //! publish, both from the local index and from a checkpoint.

@@ -1,7 +1,7 @@
 //! The `deploy` campaign, which checks that routine operations do not disturb clients.
 //!
 //! It makes planned changes, one at a time: a rolling restart, and scaling to one host and back. Then the database goes
-//! away for a while. Meanwhile, *canaries* (clients with quick, healthy work) measure how long they have to wait.
+//! away for a while. Meanwhile, canaries measure how long they have to wait.
 //!
 //! No other fault overlaps a change, because the checker would blame the waits on that fault. A violation does not end
 //! the sequence, so that the summary has the longest wait of every change.

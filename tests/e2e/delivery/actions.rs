@@ -1,6 +1,4 @@
 //! Actions, which are work that a flow schedules for its own pack. The guest must apply each once, when it is due.
-//!
-//! The `hostile` pack misbehaves on demand: an event's body selects what it does, as in `{"do":"loop"}`.
 
 use std::time::Duration;
 

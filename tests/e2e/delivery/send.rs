@@ -1,7 +1,5 @@
 //! The send API, with which an application queues messages without a pack: batches, idempotency keys, subscriptions,
 //! scheduled messages, and the limits on senders.
-//!
-//! The *sink* is the test's HTTP server, which records the messages that the host delivers.
 
 use std::collections::BTreeSet;
 

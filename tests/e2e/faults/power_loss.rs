@@ -4,8 +4,6 @@
 //! cut at any earlier moment would have left, so many more of those are checked without a restart.
 //!
 //! `make campaign NAME=power-loss` runs more rounds.
-//!
-//! The `hostile` pack misbehaves on demand: an event's body selects what it does, as in `{"do":"loop"}`.
 
 mod steps;
 

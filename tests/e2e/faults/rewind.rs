@@ -4,8 +4,6 @@
 //! All messages have one ordering key and a number as their body. Message 0 is stored while its destination is paused.
 //! The commits that are lost resume the destination and deliver it, so afterwards it is pending in SQL, but finished
 //! in the old index.
-//!
-//! The *sink* is the test's HTTP server, which records the messages that the host delivers.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,7 +1,4 @@
 //! A request in flight must be aborted when its run is cancelled by force or erased, or its tenant is deleted.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 

@@ -1,8 +1,5 @@
 //! When a tenant connects another account at a provider, the runs, state and records of the old account must not reach
 //! the new one. These tests connect with keys. `runs::origins` and `connections` cover OAuth2.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 mod origins;
 

@@ -3,9 +3,6 @@
 //!
 //! A rule is one function, which sees only the host's API and what reaches a [`Server`]. It never asks which adapter it
 //! runs on. A *cell* is one rule on one adapter.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 mod api;
 mod database;

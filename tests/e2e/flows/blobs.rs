@@ -1,8 +1,5 @@
 //! Blobs, which are response bodies that the host keeps in its object store: storing, reading, attaching them to
 //! requests, and deleting them again.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 mod file_api;
 mod hosts;

@@ -1,8 +1,5 @@
 //! Clock jumps, which the code calls *steps*, and their effect on delays, expiry and signatures. The clock that jumps
 //! is the one that decides what is due: the host's own on SQLite, or that of a database server with two hosts.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_platform::env::Env;
 use forebay_testkit::clock::ShiftedClock;

@@ -1,7 +1,4 @@
 //! The flows that run when a tenant connects to an app or disconnects from it.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_testkit::http as client;
 use http::Request;

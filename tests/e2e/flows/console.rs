@@ -1,7 +1,4 @@
 //! Browser tests of the console's pages about customers and their jobs: flows, connections, tenants and SQL steps.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use super::*;
 use crate::support::browser::Browser;

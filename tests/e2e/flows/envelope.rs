@@ -1,9 +1,5 @@
-//! How a host records service gaps, and whether it reports their load as within the *envelope*, the load for which it
-//! promises bounds. A *service gap* is the time for which a lane waits for its next attempt to start. A gap beyond the
-//! bound is a *breach*.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
+//! How a host records service gaps, and whether it reports their load as within the envelope. A gap beyond the bound is
+//! a breach.
 
 use std::process::Stdio;
 

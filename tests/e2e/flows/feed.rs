@@ -1,8 +1,5 @@
 //! The records that flows store: the feed from which an application reads their changes, and bulk reads and deletions.
 //! A *sweep* deletes the records that a round of a sync has not written.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

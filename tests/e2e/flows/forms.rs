@@ -1,8 +1,5 @@
 //! Apps that customers connect to by entering a key in a form: the form itself, the templates that use its fields, the
 //! routes that a connect flow registers, and the schedules of connections.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use http::{Method, Request};
 

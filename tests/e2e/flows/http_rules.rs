@@ -1,7 +1,4 @@
 //! The HTTP rules of steps and messages: absolute URLs, redirects, content codings, rate limits and timeouts.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use std::net::SocketAddr;
 

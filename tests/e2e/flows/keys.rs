@@ -1,8 +1,5 @@
 //! A request that is repeated after a restore or in a replay must have the same idempotency key, so that its receiver
 //! can recognize it. To *draw* is to take random values, which must be repeated in the same way.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -2,9 +2,6 @@
 //! values are known.
 //!
 //! A duration is compared only with bounds that the scenario guarantees on a machine of any speed.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_platform::env::{self, Env};
 use forebay_testkit::local_servers;

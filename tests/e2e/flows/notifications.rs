@@ -1,8 +1,5 @@
 //! Notifications, in which the host tells the application about changes to runs and connections. They go to the
-//! destination `notifications`, which is the *sink*: the test's server that records messages.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
+//! destination `notifications`, which is the sink.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,4 @@
-//! An API preset (the built-in defaults for a provider's API) against a fake server that behaves as that API does.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
+//! An API preset against a fake server that behaves as that API does.
 
 use forebay_testkit::http::Connection;
 

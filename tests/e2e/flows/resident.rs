@@ -1,9 +1,5 @@
 //! Resident runs, whose guest stays in memory while they wait. The tests count the syncs and round trips that a step
 //! costs, and check that a run behaves the same as with journal replay.
-//!
-//! A *direct* step is a request that a run sends at once, without queueing it as a message. `TestEnv` (in `flows.rs`)
-//! is a host with the `scripted` pack, and a fake API that records that pack's requests. The pack performs the
-//! operations (`ops`) that each event lists.
 
 mod backlogs;
 mod hosts;

@@ -1,9 +1,6 @@
 //! Runs that sleep, wait for signals, start children, answer their callers and are cancelled.
 //!
 //! The cases of a test share a host and run concurrently, so each has its own keys and paths.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 #[cfg(target_os = "linux")]
 mod ageing;

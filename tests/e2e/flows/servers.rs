@@ -1,8 +1,5 @@
 //! Requests to real servers that need more than HTTP/1.1 and a public certificate: HTTP/2, client certificates or a
 //! proxy. The tests use nginx, tinyproxy, and certificates from OpenSSL.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use std::path::Path;
 

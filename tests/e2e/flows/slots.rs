@@ -1,11 +1,7 @@
-//! The limits on how many guests compute at once, and on each tenant's share of the cores. They apply to every
-//! *segment*, which is what a guest executes between two awaits, whether it follows a claim, a response or a journal
-//! replay. A *slot* is a place for one computing guest.
+//! The limits on how many guests compute at once, and on each tenant's share of the cores. They apply to every segment,
+//! whether it follows a claim, a response or a journal replay. A *slot* is a place for one computing guest.
 //!
 //! A guest logs when it begins and ends its computation, so the host's log tells how many computed at once.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use std::path::PathBuf;
 

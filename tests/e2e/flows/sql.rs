@@ -1,8 +1,5 @@
 //! SQL destinations, at which a flow's steps execute statements, against real database servers. A *receipt* is a row in
 //! the destination's database that records a write, so that the write is not applied twice.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 mod isolation;
 mod mysql;

@@ -1,7 +1,4 @@
 //! A run's absolute URLs and secure random bytes must be the same after a crash, and in the tools that repeat the run.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use std::fs;
 

@@ -1,7 +1,4 @@
 //! A run as its author sees it in the API, the CLI and the console (RUN-3, RUN-4).
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use anyhow::Context;
 use forebay_store::testing::create_database_url;

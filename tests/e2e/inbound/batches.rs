@@ -1,7 +1,5 @@
 //! Webhooks that contain several events, on a strictly ordered route. The events run in order, and a bad one is
 //! isolated from the others.
-//!
-//! The `hostile` pack misbehaves on demand: an event's body selects what it does, as in `{"do":"loop"}`.
 
 use http::StatusCode;
 use serde_json::{Value, json};

@@ -1,7 +1,5 @@
 //! Routes that coalesce a burst of events about one source: the first and the latest event run, and the latest
 //! supersedes the rest. Both kinds of such routes are tested: latest-by-source, and source projections.
-//!
-//! The `hostile` pack misbehaves on demand: an event's body selects what it does, as in `{"do":"loop"}`.
 
 use std::collections::BTreeMap;
 

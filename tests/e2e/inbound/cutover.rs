@@ -1,5 +1,5 @@
-//! Cutovers with real processes. A *cutover* moves a pack's events from a legacy worker, which polls an inbox table, to
-//! the pack. Exactly one of the two must finish each event. The worker is `tests/services/legacy/worker.py`.
+//! Cutovers with real processes. Exactly one of the legacy worker and the pack must finish each event. The worker is
+//! `tests/services/legacy/worker.py`.
 //!
 //! `FOREBAY_CUTOVER_EVENTS` sets the size of the fault test, and `FOREBAY_SEED` repeats its choices.
 

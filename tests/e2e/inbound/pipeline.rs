@@ -1,6 +1,4 @@
 //! The full pipeline from webhook to published message, with well-behaved and hostile guests.
-//!
-//! The `hostile` pack misbehaves on demand: an event's body selects what it does, as in `{"do":"loop"}`.
 
 use http::StatusCode;
 use serde_json::{Value, json};

@@ -1,7 +1,5 @@
 //! The queue of runs under a backlog: `forebay event prioritize` lets one event overtake it, and a blocked backlog
 //! keeps its order without upsetting the scheduler.
-//!
-//! The `hostile` pack misbehaves on demand: an event's body selects what it does, as in `{"do":"loop"}`.
 
 use std::process::Command;
 

@@ -1,6 +1,4 @@
 //! Shared setup for the tests of logs, traces, operational events, alert rules and the dashboard.
-//!
-//! The `scripted` pack performs the operations (`ops`) that each event lists.
 
 /// Runs a test on one engine per schema.
 macro_rules! each_schema {

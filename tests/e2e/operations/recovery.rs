@@ -1,7 +1,5 @@
 //! Recovering from failures in bulk: replaying failed runs, and cancelling or redriving the messages that match a
 //! filter.
-//!
-//! The `hostile` pack misbehaves on demand: an event's body selects what it does, as in `{"do":"loop"}`.
 
 use anyhow::{Context, ensure};
 use forebay_wasm::PackFile;

@@ -4,8 +4,6 @@
 //! - Events of one source finished in order.
 //! - Every message arrived unless it was cancelled, and none arrived early.
 //! - Every duplicate is explained by an uncertain attempt.
-//!
-//! The *sink* is the test's HTTP server, which records the messages that the host delivers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

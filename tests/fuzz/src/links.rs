@@ -1,5 +1,4 @@
-//! Fuzzes a browser's requests for links (the single-use URLs at which a customer connects an account) and for their
-//! OAuth2 callbacks. Anyone may send these.
+//! Fuzzes a browser's requests for links and for their OAuth2 callbacks. Anyone may send these.
 //!
 //! The input is three lines with a request's target, its `Referer` and a link's return URL, and a `Cookie` header.
 //!

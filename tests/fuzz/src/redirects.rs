@@ -1,5 +1,5 @@
-//! Fuzzes how the host follows chains of redirects. Each request of a chain (a *hop*) is checked with the WHATWG parser
-//! of the `url` crate.
+//! Fuzzes how the host follows chains of redirects. Each request of a chain is checked with the WHATWG parser of the
+//! `url` crate.
 //!
 //! The input is three lines with a base URL, a host pattern and the target of a `POST`. Each further line is a status, a
 //! space and a `Location`. These responses repeat until the chain ends.

@@ -1,5 +1,4 @@
-//! Fuzzes the verification of webhook signatures for every preset (a provider's built-in settings), against a sender
-//! that is implemented here.
+//! Fuzzes the verification of webhook signatures for every preset, against a sender that is implemented here.
 //!
 //! The input is a line with a preset, a line with header templates as in the preset's `[sender]` table, and a body.
 //! The templates give the fuzzer a genuine signature to build headers around.

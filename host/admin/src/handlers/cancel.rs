@@ -1,8 +1,8 @@
 //! Cancels runs, one at a time or in batches (CAN-1 to CAN-3).
 //!
-//! The store first commits the cancellation. A flow may then *compensate*, that is, undo what it has done, unless the
-//! request passes `force`. Ending the run's pending steps and its children is the *wind-down*, which takes further
-//! transactions. The request does the first few, and a background task does the rest.
+//! The store first commits the cancellation. A flow may then compensate, unless the request passes `force`. Ending the
+//! run's pending steps and its children is the wind-down, which takes further transactions. The request does the first
+//! few, and a background task does the rest.
 
 use axum::Json;
 use axum::extract::State;
@@ -101,8 +101,7 @@ fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<
     match outcome {
         CancelRunOutcome::Cancelled | CancelRunOutcome::Cancelling => Ok(()),
         CancelRunOutcome::TooLate => Err(ApiError::new(codes::ALREADY_ENDED, "too late to cancel: the run has ended")),
-        // A legacy worker is an external program that processes the same events while they are being migrated to a
-        // pack. The host cannot stop it.
+        // The host cannot stop a legacy worker.
         CancelRunOutcome::Fenced => Err(ApiError::new(
             codes::CONFLICT,
             "a legacy worker holds the run's event, or has finished it: see `forebay cutover`",

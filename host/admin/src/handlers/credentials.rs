@@ -1,8 +1,7 @@
 //! Credentials, with which the host authenticates to destinations, and apps, to which tenants connect.
 //!
-//! An *app* is a credential that all tenants share: the operator's OAuth2 client at a provider, or a form in which a
-//! customer enters a key. What a tenant gets by connecting to one is served by `connections`, which reuses [`page_of`]
-//! and [`link`]. No response contains a secret.
+//! What a tenant gets by connecting to an app is served by `connections`, which reuses [`page_of`] and [`link`]. No
+//! response contains a secret.
 
 use std::sync::Arc;
 

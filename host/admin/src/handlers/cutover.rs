@@ -1,9 +1,8 @@
 //! Cutovers, and the operations of legacy workers that use the API instead of SQL.
 //!
-//! A *legacy worker* is an existing program that polls an inbox table for webhooks. A *cutover* moves a pack's events
-//! from such workers to the pack, in stages that an operator requests one by one. The API calls such a stage a `step`.
-//! In the meantime, a worker claims an event under a lease, and then renews, releases or finishes its claim. The store
-//! implements the rules, and these handlers only validate the requests.
+//! The API calls a stage of a cutover a `step`. During a cutover, a legacy worker claims an event under a lease, and
+//! then renews, releases or finishes its claim. The store implements the rules, and these handlers only validate the
+//! requests.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -9,8 +9,7 @@
 //! [`TENANT_KEYS`], the keys that the tenant has set, so that the tenant cannot override a limit that an operator has
 //! set.
 //!
-//! Any other destination is *shared* by all tenants. A *binding* is one tenant's overrides for a shared destination,
-//! such as its credential.
+//! Any other destination is shared by all tenants.
 
 use std::sync::LazyLock;
 
@@ -257,7 +256,6 @@ async fn set(
     // Problems with a SQL destination's database are only notes, because the application may migrate that database
     // later.
     notes.extend(publisher.check_database(&destination, registry.tenants()).await);
-    // A receipt is a row in the destination's database, by which a repeated attempt at a write is skipped.
     if destination.sql().is_some_and(|target| target.receipts.is_none()) {
         notes.push("without receipts, a write is applied again if its commit is unconfirmed".to_owned());
     }

@@ -1,10 +1,8 @@
 //! Diagnoses why a message has not been sent, and suggests an action. `GET /api/v1/messages/{id}?why=true` calls
 //! [`diagnose`].
 //!
-//! A pending message waits in a *lane*, the queue of one tenant's messages to one destination. Each lane is in a
-//! *shard*, which one host owns. The causes are checked from the outside in, and the first that applies is reported:
-//! the due time, an operator's hold, the tenant's state and quota, the *gates* with which a lane is paused or closed,
-//! and finally the lane itself.
+//! A pending message waits in a lane. The causes are checked from the outside in, and the first that applies is
+//! reported: the due time, an operator's hold, the tenant's state and quota, the gates, and finally the lane itself.
 //!
 //! Only the shard's owner knows why a lane is blocked. If that is another host, the answer comes from the blocked lanes
 //! that it reports with its heartbeat.
@@ -26,8 +24,7 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::scope::Caller;
 
-/// Every message waits briefly for its Publish Admission, the commit that records the start of an attempt. Only a
-/// longer wait is reported as a lack of capacity.
+/// Every message waits briefly for its Publish Admission. Only a longer wait is reported as a lack of capacity.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The first applicable reason, with an explanation and advice. Advice that ends in a command has no trailing period,
@@ -294,8 +291,8 @@ fn diagnose_state(detail: &api::MessageDetail) -> Diagnosis {
             Some(resolve_advice(id)),
         ),
         MessageState::Published => ("The message was published.".to_owned(), None),
-        // A message is *handed off* when it is passed to a flow. It is either a flow's request that has failed, or an
-        // *action*, which is a timer that has started its run.
+        // A message that was handed off is either a flow's request that has failed, or an action that has started its
+        // run.
         MessageState::HandedOff if detail.summary.step.is_some() => (
             format!("The step failed, and its flow received the error: {last_error}."),
             detail.summary.run_id.map(|id| format!("See forebay run show {id}")),

@@ -116,8 +116,7 @@ fn check_last(last: u32) -> Result<u32, ApiError> {
     }
 }
 
-/// Parses the generation (installed version of the pack) to compare with. `recorded` stands for the one that was active
-/// when each event was stored.
+/// Parses the generation to compare with. `recorded` stands for the one that was active when each event was stored.
 fn parse_baseline(text: &str) -> Result<PreviewBaseline, ApiError> {
     match (text, text.parse()) {
         ("active", _) => Ok(PreviewBaseline::Active),

@@ -1,7 +1,7 @@
 //! Events: the stored records of webhooks, of schedules' ticks, of signals and of the inputs of flows.
 //!
-//! Besides listing and showing them, these operations export an event's run as a *fixture*, which is a file of inputs
-//! for `forebay pack test`, and claim its run ahead of the queue.
+//! Besides listing and showing them, these operations export an event's run as a fixture, and claim its run ahead of
+//! the queue.
 
 use axum::Json;
 use axum::extract::{Extension, State};
@@ -117,7 +117,7 @@ async fn list(
     page.after = page.after.map(|cursor| EventId::from_bytes(cipher.decrypt(cursor.as_bytes())));
     let mut page = deps.store.queries().list_events(&filter, page.into()).await?;
     page.next = page.next.map(|id| EventId::from_bytes(cipher.encrypt(id.as_bytes())));
-    // A signal is an event that ends the wait of a run, and expires if none takes it. The store does not record that.
+    // The store does not record that a signal has expired.
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
     page.items.iter_mut().for_each(|event| redact::event_keys(&caller, event));
     Ok(Paged(page.into()))

@@ -1,8 +1,7 @@
 //! `GET /api/v1/executions/{id}`: the details of a run, for operators and authors of packs (RUN-3).
 //!
-//! An *execution* is one part of a run, and is stored as a WorkItem. Most runs have one, and get another when their
-//! flow continues afresh or an operator replays them. Each has its own *journal*, the record of its steps and their
-//! outcomes.
+//! Most runs have one execution, and get another when their flow continues afresh or an operator replays them. Each has
+//! its own journal.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,9 +1,7 @@
 //! Destination Lanes and their gates.
 //!
-//! A *lane* is the queue of one tenant's messages to one destination. Its live state is known only to the host that
-//! owns its *shard*, a partition of the pending messages, so the list has the lanes of this host. A *gate* is the
-//! setting with which a destination is paused or closed, for one tenant or for all. Gates are stored in the database,
-//! so any host can list and set them.
+//! A lane's live state is known only to the host that owns its shard, so the list has the lanes of this host. Gates are
+//! stored in the database, so any host can list and set them.
 
 use axum::Json;
 use axum::extract::State;

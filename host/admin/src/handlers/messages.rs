@@ -1,8 +1,8 @@
 //! Listing and changing the outgoing messages that the host queues and delivers. `send` creates them.
 //!
-//! A message can be cancelled or rescheduled only until its Publish Admission, the durable record that an attempt is
-//! starting. A failed message can be *redriven*, that is, sent again. If it is unknown whether the receiver has
-//! processed an attempt, the message is *uncertain*, and `resolve` has the operations for it.
+//! A message can be cancelled or rescheduled only until its Publish Admission. A failed message can be *redriven*, that
+//! is, sent again. If it is unknown whether the receiver has processed an attempt, the message is *uncertain*, and
+//! `resolve` has the operations for it.
 
 use std::future::ready;
 use std::time::Duration;
@@ -237,8 +237,8 @@ async fn redrive(
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
     let mut batch = batch.retain(|id| check_message(&deps, &caller, id, MessageChange::Redrive)).await?;
     if !options.include_cancelled {
-        // A *chain* is all executions of one run. If the run or an ancestor was cancelled, its failed messages are
-        // skipped, so that a bulk redrive does not revive work that somebody has stopped (CAN-5).
+        // If the run or an ancestor was cancelled, its failed messages are skipped, so that a bulk redrive does not
+        // revive work that somebody has stopped (CAN-5).
         let chains = deps.store.runs().cancelled_chains_of(&batch.ids).await?;
         batch = batch.retain(|id| ready(chains.get(&id).map_or(Ok(()), |chain| Err(left_out(*chain))))).await?;
     }

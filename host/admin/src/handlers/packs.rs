@@ -1,9 +1,7 @@
 //! Installing, activating, draining and removing packs, and looking at their queues.
 //!
-//! Each installed version of a pack is an immutable *generation*, such as `orders@3`. At most one is *active*, and
-//! receives the new events. Runs that have started stay on their generation until they end, or until an operator
-//! *drains* it by moving them to another. The supervisor's rollouts do the work, and these handlers translate the
-//! requests and results.
+//! Runs that have started stay on their generation until they end, or until an operator drains it. The supervisor's
+//! rollouts do the work, and these handlers translate the requests and results.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -325,8 +323,7 @@ fn is_missing(deps: &AdminDeps, name: &DestinationName) -> bool {
 /// Guesses which app provides the credential for `declared`: the pack's app of the same name, or its only app if it has
 /// no other destination.
 ///
-/// An *app* defines how tenants connect their accounts at one provider. The guess only goes into the suggested command
-/// that creates a missing destination.
+/// The guess only goes into the suggested command that creates a missing destination.
 fn app_for<'a>(manifest: &'a Manifest, declared: &DeclaredDestination) -> Option<&'a CredentialName> {
     let of_routes = manifest.routes.iter().filter_map(|route| Some(&route.app.as_ref()?.name));
     let apps = BTreeSet::from_iter(of_routes.chain(manifest.connections.iter().map(|flows| &flows.app)));

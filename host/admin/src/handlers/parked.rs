@@ -1,9 +1,8 @@
 //! Listing and discarding parked events.
 //!
-//! An app (the operator's registration at a provider) receives the webhooks of all tenants on one route, and finds the
-//! tenant by the provider's account ID. If no tenant can take an event yet, for example because none has connected that
-//! account, intake *parks* it: the event is stored, but starts no run. Parked events may belong to any tenant or to
-//! none, so only admins of all tenants see them.
+//! An app receives the webhooks of all tenants on one route, and finds the tenant by the provider's account ID. If no
+//! tenant can take an event yet, for example because none has connected that account, intake parks it. Parked events
+//! may belong to any tenant or to none, so only admins of all tenants see them.
 
 use axum::Json;
 use axum::extract::State;

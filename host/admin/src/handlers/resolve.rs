@@ -1,8 +1,7 @@
 //! Resolves uncertain messages and held steps, one at a time or in batches (HLD-1).
 //!
-//! An attempt is *uncertain* if the receiver may or may not have processed it. To *resolve* it is to say what has
-//! happened. A *held* step is a run's request whose message waits for that. An operator can address it by its message or by
-//! its run, and an application only by its run.
+//! To *resolve* an uncertain attempt is to say what has happened. A held step is a run's request whose message waits
+//! for that. An operator can address it by its message or by its run, and an application only by its run.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,5 +1,5 @@
-//! Two lists for setting up a provider's webhooks: a tenant's *routes*, which are the URLs to give to the provider, and
-//! the requests that this host has recently rejected, each with its likely cause.
+//! Two lists for setting up a provider's webhooks: a tenant's routes, and the requests that this host has recently
+//! rejected, each with its likely cause.
 
 use axum::Json;
 use axum::extract::State;

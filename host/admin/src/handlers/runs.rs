@@ -3,10 +3,9 @@
 //! A *run* is one job as users see it. It is stored as a *chain* of one or more WorkItems, its executions, and has the
 //! ID of the first (RUN-5).
 //!
-//! A failed run can block its ordering lane, the queue of runs that must execute one after another. An operator then
-//! either *skips* it, which lets the next run start, or *replays* it. A replay is a new execution that takes over the
-//! completed steps of the failed one. It is refused if it could repeat a write that has succeeded, unless the request
-//! allows that.
+//! A failed run can block its ordering lane. An operator then either *skips* it, which lets the next run start, or
+//! replays it. A replay takes over the completed steps of the failed execution. It is refused if it could repeat a
+//! write that has succeeded, unless the request allows that.
 
 use axum::extract::State;
 use axum::{Extension, Json};
@@ -464,8 +463,8 @@ async fn conflicts(
 
 async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<ReplayOutcome>, ApiError> {
     let outcomes = deps.store.work().replay(requests).await?;
-    // The code of the generation (installed version of the pack) that the request has named may no longer be in memory.
-    // Asking for one replay's is enough, because the supervisor then checks what all packs need.
+    // The code of the generation that the request has named may no longer be in memory. Asking for one replay's is
+    // enough, because the supervisor then checks what all packs need.
     let created = outcomes.iter().find(|outcome| matches!(outcome, ReplayOutcome::Replayed(_)));
     if let (Ok(services), Some(ReplayOutcome::Replayed(child))) = (deps.services(), created) {
         let item = executions::find(deps, *child).await?;

@@ -204,8 +204,7 @@ fn is_expensive_to_parse(json: &[u8]) -> bool {
 }
 
 /// Confines a tenant's token to the tenant's own destinations, and to the shared ones for which an admin has given it a
-/// *binding*, which is a tenant's overrides for a destination that all tenants share. Any other shared destination
-/// would lend it the operator's signature, credential and network access (ACC-3).
+/// binding. Any other shared destination would lend it the operator's signature, credential and network access (ACC-3).
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {

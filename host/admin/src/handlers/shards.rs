@@ -1,8 +1,6 @@
 //! Listing Delay Shards, and creating their checkpoints.
 //!
-//! A *shard* is a partition of the pending messages. One host at a time owns it under a lease, and keeps a local index
-//! of it. A *checkpoint* is a copy of that index in the object store, from which the next owner can start. The list
-//! combines the shards' rows in the database with what this host knows about those that it owns.
+//! The list combines the shards' rows in the database with what this host knows about those that it owns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,7 +69,6 @@ async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<ap
         }
     });
     let items = shards.collect();
-    // A *gap* is a time for which a lane, one tenant's queue to one destination, was ready to send but was not served.
     let gaps = match options.gap_hours.map(|hours| deps.env.now() - Duration::from_hours(hours.into())) {
         Some(since) => Some(deps.services()?.timeline.service_gaps(since, GAPS_LISTED_MAX).await?),
         None => None,

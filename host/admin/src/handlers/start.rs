@@ -1,8 +1,7 @@
 //! What applications give to packs: `POST /api/v1/runs` starts a flow, and `POST /api/v1/signals` sends a signal.
 //!
 //! Both are admitted like the messages of the send API (see `send::receive`), and are then stored as Events, in the
-//! same way as a webhook (RUN-1, SIG-1). That is why [`Parser`] builds a [`Webhook`]. A *signal* is an Event that
-//! starts no flow, but ends the wait of a run that expects its name and key.
+//! same way as a webhook (RUN-1, SIG-1). That is why [`Parser`] builds a [`Webhook`].
 //!
 //! Unless the caller is an operator, the pack's manifest must *offer* the flow or the signal, by listing it under
 //! `api`.
@@ -310,9 +309,9 @@ impl Parser {
         }
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if source_key.is_some() {
-            // This needs its own permission. A source key names the object that an event is about, and the runs with
-            // one key share a state and execute one after another. The keys are shared by the whole pack, so this run
-            // could read the state that a webhook's flow has kept, and hold up the runs of that webhook.
+            // This needs its own permission. The runs with one source key share a state and execute one after another.
+            // The keys are shared by the whole pack, so this run could read the state that a webhook's flow has kept,
+            // and hold up the runs of that webhook.
             self.check_offered(&flow, &manifest.api.with_source_key, "api.with_source_key")?;
         }
         if !manifest.flows.contains(&flow) {

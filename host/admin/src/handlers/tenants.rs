@@ -1,9 +1,8 @@
-//! Creating, changing and deleting tenants, which are the operator's customers.
+//! Creating, changing and deleting tenants.
 //!
-//! A tenant is either in the host's configuration file or created here. An *application*, the operator's own program
-//! that uses this API, may create and delete the latter. Only an admin may change a tenant's weight (its share of the
-//! host's resources), packs, quota or state. A deletion only begins here: a background task erases the data, and the
-//! tenant is listed as `deleting` until then.
+//! A tenant is either in the host's configuration file or created here. An application may create and delete the
+//! latter. Only an admin may change a tenant's weight (its share of the host's resources), packs, quota or state. A
+//! deletion only begins here: a background task erases the data, and the tenant is listed as `deleting` until then.
 
 use std::ops::Bound;
 

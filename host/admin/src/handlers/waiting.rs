@@ -1,12 +1,11 @@
 //! Finds out why runs wait, beyond what their rows say (RUN-6). `runs` calls [`explain`] before it returns any.
 //!
-//! A run's row says, for example, only that it waits for a request. That request is a message in a *lane*, the queue of
-//! one tenant's messages to one destination, and may be delayed by a paused destination, a rate limit or a missing
-//! connection. This module looks for such a cause as `diagnosis` does, but reduces it to a [`WaitReason`] that an
-//! application can show to its users.
+//! A run's row says, for example, only that it waits for a request. That request is a message in a lane, and may be
+//! delayed by a paused destination, a rate limit or a missing connection. This module looks for such a cause as
+//! `diagnosis` does, but reduces it to a [`WaitReason`] that an application can show to its users.
 //!
-//! Each lane is in a *shard*, a partition of the pending messages. Only the host that owns the shard knows why the lane
-//! is blocked, and other hosts read that from its heartbeat.
+//! Only the host that owns the lane's shard knows why the lane is blocked, and other hosts read that from its
+//! heartbeat.
 //!
 //! All runs of a page share the reads, so the number of queries depends only on the number of hosts.
 

@@ -2,7 +2,6 @@
 //!
 //! A flow can create a single-use *callback URL*, give it to another service, and wait for the request to it. The URL
 //! ends in a secret token, which takes the place of a signature. The request is stored as a signal for the waiting run.
-//! A *signal* is an event that starts no flow, but ends a wait.
 //!
 //! Invariants:
 //! - A token is verified before the body is read. Only the store knows the genuine ones, so anyone can cause a lookup.
@@ -101,7 +100,7 @@ impl Intake {
     }
 
     /// Returns the largest signal that the run can receive, or `None` if the manifest cannot be loaded. The limit is
-    /// that of the run's own *generation* (installed version) of the pack, which need not be the active one.
+    /// that of the run's own generation, which need not be the active one.
     async fn signal_bytes_max(&self, Recipient { tenant, pack, generation }: &Recipient) -> Option<u64> {
         if let Some(active) = self.routes.active_generation(tenant, pack).filter(|active| active.number == *generation)
         {

@@ -1,9 +1,7 @@
 //! Stores the events of a verified request to the route of an app (APP-15 to APP-19).
 //!
-//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one URL. Each event
-//! names an *account*, such as a Slack workspace, and one request can have events of many. An account is *connected* if
-//! a tenant has connected it, and otherwise *unknown*. [`Intake::distribute`] stores each account's events for its
-//! connection. If that cannot take them yet, it *parks* them: they are stored without a run, and *handed over* later.
+//! [`Intake::distribute`] stores each account's events for its connection. If that cannot take them yet, they are
+//! parked, and handed over later.
 //!
 //! The *budget* bounds the requests and bytes that wait for the store, and a *permit* is a share of it. Which tenant
 //! *owns* (has connected) an account is cached on each host, and `Apps::sync` brings that cache up to date.

@@ -1,6 +1,4 @@
-//! The axum router of the intake listener. It recognizes webhooks (`/in/…`), *links* (`/connect/…`), which are
-//! single-use pages on which customers connect their account at a provider, and the *callback URLs* at which runs wait
-//! for a request.
+//! The axum router of the intake listener. It recognizes webhooks (`/in/…`), links (`/connect/…`) and callback URLs.
 //!
 //! The routes of packs change at runtime, so one wildcard covers them all, and its handler consults the route table.
 //! Links and callbacks are recognized by the end of their paths, because they are built from the host's configured

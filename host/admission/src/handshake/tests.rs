@@ -1,4 +1,4 @@
-//! Tests of the responses to handshakes, the requests with which providers verify a webhook URL.
+//! Tests of the responses to handshakes.
 
 use super::*;
 

@@ -1,6 +1,4 @@
 //! Tests of extracting an event's keys from the headers and body of a webhook.
-//!
-//! The *dedup key* recognizes a provider's retry. The *source key* names the object that the event is about.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,7 @@
 //! Explains a rejection to the operator, using the route's settings and the request's header names.
 //!
 //! The texts appear in the log of recent rejections. A request was meant for one of three kinds of URL: a tenant's
-//! route, the route of an *app* (an operator's client at a provider, whose one URL all tenants share), or a *callback
-//! URL*, at which a run waits for a single request and whose path ends in a secret token.
+//! route, the route of an app, or a callback URL, whose path ends in a secret token.
 
 use forebay_core::model::names::{RouteName, SecretName, TenantName};
 use forebay_core::model::signal::CALLBACK_PATH;

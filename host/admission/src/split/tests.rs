@@ -1,4 +1,4 @@
-//! Tests of splitting a request body into events at its *event list*, the JSON array in which a provider batches them.
+//! Tests of splitting a request body into events at its event list.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Prepares a fixture, which is a sample webhook, for `forebay dev` or `forebay demo` to send to a real host.
+//! Prepares a fixture for `forebay dev` or `forebay demo` to send to a real host.
 //!
 //! The host drops a webhook whose *dedup key* it has already seen, so a fixture that is sent on every save needs a
 //! fresh key each time. The fixture is then signed as the provider would sign it, with the scheme of its route.

@@ -2,8 +2,8 @@
 //!
 //! Maps file changes, build results and user input to actions. It performs no I/O.
 //!
-//! A *fixture* is a sample webhook in a pack's directory. Each successful build is installed on a local host as a new
-//! *generation* (version) of the pack, and *activated*, so that it handles the fixtures that are sent afterwards.
+//! Each successful build is installed on a local host as a new generation, and activated, so that it handles the
+//! fixtures that are sent afterwards.
 //!
 //! ```text
 //!            source saved            failure: print the error, keep the previous generation

@@ -2,7 +2,7 @@
 //!
 //! Polling works on every file system, and coalesces an editor's multi-step save into one change.
 //!
-//! A saved *fixture*, which is a sample webhook, only has to be sent again. Any other change calls for a new build.
+//! A saved fixture only has to be sent again. Any other change calls for a new build.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,8 +1,8 @@
 //! Keeps a fixture's large or stored responses in memory, in place of the object store.
 //!
-//! A real host stores a response's body as a *blob* if it is too large for the flow or the flow asks for that, and
-//! gives the flow a reference. The flow can read ranges of the blob, or insert them into a later request as
-//! *attachments*. A fixture that was *exported* from a real run has only the IDs and sizes of its blobs.
+//! A real host stores a response's body as a blob if it is too large for the flow or the flow asks for that, and gives
+//! the flow a reference. The flow can read ranges of the blob, or attach them to a later request. A fixture that was
+//! *exported* from a real run has only the IDs and sizes of its blobs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,12 +1,8 @@
 //! Carries out the steps that a run of the `MemoryHost` has committed: timers, signals, children and
 //! cancellation. It imitates in memory what `forebay_store::flows::runs` does in SQL, and must behave the same.
 //!
-//! A step that has a *stub*, a canned outcome from the test, has no effect and just ends as the stub says. Whatever is
-//! to happen later goes on the host's *agenda*. A *chain* is a run with the successors in which its flow has continued.
-//! A *shielded* step is one that is carried out even if its run is cancelled, so that the flow can compensate.
-//!
-//! A *signal* is an event that ends one *wait* with the same name and key, which together are its *address*. A
-//! *playback* is a run that was exported from a real host, and receives its outcomes in the recorded order.
+//! A step that has a stub has no effect and just ends as the stub says. Whatever is to happen later goes on the host's
+//! *agenda*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -364,9 +360,8 @@ impl MemoryHost {
         owner: Option<Owner>,
         limits: FamilyLimits,
     ) {
-        // A family is a run with all its descendants. The lineage limits its depth and size. It also refuses a child
-        // with the source key of an ancestor that waits for it, because the child would queue behind that ancestor
-        // forever.
+        // The lineage limits the depth and size of a family. It also refuses a child with the source key of an ancestor
+        // that waits for it, because the child would queue behind that ancestor forever.
         let parent = &self.runs[step.0];
         let inherited = &parent.rerun.input.accounts;
         let accounts = if owner.is_some() { inherited.handed_to(owner) } else { inherited.clone() };

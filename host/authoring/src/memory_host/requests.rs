@@ -1,8 +1,7 @@
 //! Simulates the attempts of the requests that runs of the `MemoryHost` send.
 //!
-//! A *stub*, which is a canned response from the test, answers each attempt. SQL statements can instead run on a real
-//! database. The reply waits on the host's *agenda* until its simulated time, and the publisher's own code then decides
-//! whether the step ends or is retried.
+//! A stub answers each attempt. SQL statements can instead run on a real database. The reply waits on the host's
+//! *agenda* until its simulated time, and the publisher's own code then decides whether the step ends or is retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,7 +164,7 @@ impl MemoryHost {
             self.carry_out(step, Scheduled::End { outcome, sent_at: entry.sent_at, reception: None }, self.now);
         } else if run.has_ended() || run.rerun.cancellation != Cancellation::None && !entry.is_shielded {
             // A cancellation lets the attempt in flight finish, but allows no retry (CAN-1). The exception is a
-            // *shielded* step, with which the flow undoes its earlier work.
+            // shielded step.
             self.end_step(step, Err(StepError::run_cancelled()));
         } else {
             self.send(step, request);

@@ -1,12 +1,7 @@
 //! Executes one run of a [`MemoryHost`], and keeps its journal.
 //!
 //! The guest executes until it ends or waits for a step. While it waits, it is either *parked* in memory or *evicted*.
-//! An evicted guest is rebuilt by a *journal replay*, which executes the flow from the start and answers its steps from
-//! the journal. Each run that ends gets one more journal replay, to check that its flow is deterministic.
-//!
-//! A *stub* is a canned outcome from the test. A *playback* is a run that was exported from a real host, and is
-//! recognized by its recorded `began_at`. A flow can continue in a new execution with an empty journal, its
-//! *successor*, and such executions form a *chain*.
+//! Each run that ends gets one more journal replay, to check that its flow is deterministic.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -46,12 +41,11 @@ pub(crate) struct HostedRun {
     sent: Vec<u32>,
     /// The steps that such retries have replaced in the journal.
     retried: BTreeMap<u32, VecDeque<Step>>,
-    /// Time at which its timer, the timeout with which its flow awaits its steps, may have run out.
+    /// Time at which its timer may have run out.
     pub(super) wake_at: Option<Timestamp>,
     /// In a playback, the time at which that timer has fired, until the guest has received that.
     pub(super) fired_at: Option<Timestamp>,
-    /// What it has logged, by segment, which is the code between two awaits. A segment that a journal replay repeats
-    /// replaces its lines, as in the store.
+    /// What it has logged, by segment. A segment that a journal replay repeats replaces its lines, as in the store.
     pub(crate) log: BTreeMap<u32, LogSegment>,
     pub(crate) tags: Tags,
     /// The progress that its flow has reported last, or else that of its predecessor.

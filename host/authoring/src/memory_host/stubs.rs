@@ -1,9 +1,9 @@
 //! Keeps the *stubs* of a test, which are its canned responses, and hands them out in order.
 //!
-//! Each queue of stubs has a name: that of a destination, of a *reader* (which fetches data before a flow starts), of
-//! another kind of step such as `flow:NAME`, or the start of a URL. A stub usually answers one attempt of a request, so
-//! that retries work as on a real host. For other steps, and in a run that was exported from a real host, it replaces
-//! the whole step. Requests are also recorded here, for the test's report.
+//! Each queue of stubs has a name: that of a destination, of a reader, of another kind of step such as `flow:NAME`, or
+//! the start of a URL. A stub usually answers one attempt of a request, so that retries work as on a real host. For
+//! other steps, and in a run that was exported from a real host, it replaces the whole step. Requests are also recorded
+//! here, for the test's report.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

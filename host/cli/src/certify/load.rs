@@ -1,5 +1,4 @@
-//! Generates the load of `forebay certify`: the worst case of an *envelope*, which is the load up to which a host
-//! promises that no ready lane (a queue of messages) waits longer than a bound.
+//! Generates the load of `forebay certify`: the worst case of an envelope.
 //!
 //! Each message in flight needs a *permit*, and tenants share the host's permits. A lane waits longest when its tenant
 //! has only its guaranteed permits, and those are fewest when every tenant holds some. So the tenants have these roles:
@@ -15,7 +14,7 @@
 //! The last two kinds also have one request each that hangs, so that they count as holders at every moment.
 //!
 //! On a destination with `ordering = "exact"`, the messages with one *ordering key* are sent one after another, so each
-//! key is a lane of its own. A *step* is a request that a flow makes.
+//! key is a lane of its own.
 
 use std::sync::Arc;
 use std::time::Duration;

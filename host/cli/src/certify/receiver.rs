@@ -4,8 +4,8 @@
 //! load generator announces when each is due. *Backlogged* ordering keys always have another message waiting, so the
 //! time between two of their requests is the scheduler's delay. *Hanging* requests only tie up the host's capacity.
 //!
-//! The messages with one *ordering key* are sent one after another. The *saturated* destination allows one message in
-//! flight and always has a backlog, which must not delay the others. Its waits are not measured.
+//! The *saturated* destination allows one message in flight and always has a backlog, which must not delay the others.
+//! Its waits are not measured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

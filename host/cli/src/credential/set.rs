@@ -1,11 +1,9 @@
 //! `forebay credential set`, and the reading of keys that `app set` and `connection set` share with it.
 //!
 //! Secrets are never taken as arguments, where the shell's history would keep them. Most types have one *main secret*,
-//! such as a token, which is read from standard input. Any secret can also be given as `KEY=@FILE`. A *preset* supplies
-//! the default keys for a known provider.
+//! such as a token, which is read from standard input. Any secret can also be given as `KEY=@FILE`.
 //!
-//! An *app* defines how customers connect to a provider, and a *connection* has the tokens or the key of one customer.
-//! The API stores both as credentials, and an app as one that is shared by all tenants.
+//! The API stores apps and connections as credentials, and an app as one that is shared by all tenants.
 
 use std::fs::File;
 use std::io;

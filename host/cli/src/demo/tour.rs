@@ -185,8 +185,8 @@ fn send_orders<'s, Orders: IntoIterator<Item = u64> + 's>(
     Ok(stream::iter(orders).map(send).buffer_unordered(CONNECTIONS))
 }
 
-/// Returns `true` if the run waits for a *signal*, an event that resumes a run instead of starting one. The demo's flow
-/// charges and ships an order, and then waits like this for the carrier's webhook.
+/// Returns `true` if the run waits for a signal. The demo's flow charges and ships an order, and then waits like this
+/// for the carrier's webhook.
 fn awaits_signal(run: &Execution) -> bool {
     run.waiting_for.iter().any(|wait| wait.kind == StepKind::Wait)
 }

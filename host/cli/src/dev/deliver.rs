@@ -1,4 +1,4 @@
-//! Sends a fixture, which is a sample input of a pack, to the host of `forebay dev`.
+//! Sends a fixture to the host of `forebay dev`.
 //!
 //! A plain webhook, flow or signal goes to the real host. A fixture that needs canned responses, fresh state or a
 //! simulated clock is played in memory instead, as by `forebay pack test`, unless the author has chosen real
@@ -130,8 +130,8 @@ impl FixtureSender {
             http_client(&url.parse()?, None)?.post(url).headers(fixture.headers).body(fixture.body).send().await?;
         let status = response.status();
         let body = response.bytes().await?;
-        // A route answers with the host's own receipt, a constant, or a response of its flow. An app's event is
-        // *parked*, or stored without a run, if no tenant can take it, as when none has connected its account.
+        // A route answers with the host's own receipt, a constant, or a response of its flow. An app's event is parked
+        // if no tenant can take it, as when none has connected its account.
         Ok(match fixture.route.response {
             AckResponse::Receipt if has_parked(&body) => format!("{status}\n  parked: see `forebay event parked`"),
             AckResponse::Receipt if status.is_success() => status.to_string(),

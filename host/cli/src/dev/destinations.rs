@@ -2,9 +2,6 @@
 //!
 //! Every save resends a fixture, so a real API is called only if the command line asks for it. By default, all requests
 //! go to a local receiver. The destinations are stored through the API, so that `forebay destination set` can change them.
-//!
-//! A *destination* is an API or a database that a pack calls. An *app* is a provider to which tenants connect their
-//! accounts, and each such *connection* supplies a credential. A *preset* has the default settings for a known API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -3,7 +3,7 @@
 //! It polls the admin API, so it also shows children, and runs that were started from another terminal.
 //!
 //! It also keeps the loop moving. A run from before an edit keeps its old code, and is cancelled if it is in the way of
-//! a newer run. A failed run is skipped if it blocks its ordering lane, the queue of its source's runs.
+//! a newer run. A failed run is skipped if it blocks its ordering lane.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -70,7 +70,7 @@ struct FollowedRun {
     pack: PackName,
     generation: GenerationNumber,
     source_key: Option<String>,
-    /// Whether it is queued behind an earlier run of its source, the object that its event is about.
+    /// Whether it is queued behind an earlier run of its source.
     is_blocked: bool,
     /// The name and key of each signal that it waits for.
     signals: BTreeSet<(String, Option<String>)>,

@@ -1,7 +1,6 @@
 //! `forebay event fixture`: turns a stored run into a pack fixture.
 //!
-//! A *fixture* is a file with a run's input and the responses that it got, from which `forebay pack test` repeats the
-//! run without a host.
+//! From a fixture, `forebay pack test` repeats the run without a host.
 
 use clap::Args;
 use forebay_api::fixture::Scenario;

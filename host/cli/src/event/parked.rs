@@ -1,8 +1,7 @@
 //! `forebay event parked`: lists and discards the events of apps that no tenant can take yet.
 //!
-//! An *app* is a provider to which tenants connect their accounts. All tenants share its webhook route, and each event
-//! goes to the tenant that has connected the event's account. An event is *parked*, which means stored without a run,
-//! until there is such a tenant that can take it.
+//! All tenants share an app's route, and each event goes to the tenant that has connected the event's account. An event
+//! is parked until there is such a tenant that can take it.
 
 use clap::Args;
 use forebay_api as api;

@@ -1,7 +1,7 @@
 //! `forebay event verify`: repeats finished runs and compares their outputs.
 //!
-//! The host executes each run again with its recorded inputs, on the version of the pack (its *generation*) that ran
-//! it. It sends and stores nothing. Another output shows that the flow is not deterministic.
+//! The host executes each run again with its recorded inputs, on the generation that ran it. It sends and stores
+//! nothing. Another output shows that the flow is not deterministic.
 
 use std::fmt::Write;
 

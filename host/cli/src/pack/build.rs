@@ -1,7 +1,5 @@
 //! `forebay pack build`, which compiles a pack, and `forebay pack check`, which validates an existing pack file. Both
 //! work without a host, and print the same summary.
-//!
-//! A *pack* is a connector in one file: a manifest, and its code as a WebAssembly component.
 
 use std::path::PathBuf;
 
@@ -86,7 +84,7 @@ struct Report {
     /// Each reader, which fetches data in batches before flows start, and the destination that it calls.
     readers: Vec<String>,
     schedules: Vec<String>,
-    /// Each app, which is a provider that tenants connect to, and the flows that run when they connect or disconnect.
+    /// Each app, and the flows that run when they connect or disconnect.
     connections: Vec<String>,
     /// The interfaces that the component imports, which are all that it can ask the host to do.
     imports: Vec<String>,

@@ -1,8 +1,7 @@
 //! `forebay pack preview`: dry-runs a pack on past events and compares the results with a baseline.
 //!
-//! The candidate is a pack file or a *generation*, which is an installed version of a pack. The host runs both sides
-//! with the recorded responses, and sends and stores nothing. *Fuel* measures their computation, roughly in
-//! instructions.
+//! The candidate is a pack file or a generation. The host runs both sides with the recorded responses, and sends and
+//! stores nothing.
 
 use std::fmt::Write;
 

@@ -1,5 +1,5 @@
-//! `forebay pack remove`: closes all generations (installed versions) of an inactive pack. The host's retention task
-//! deletes them later, together with the pack's records and state.
+//! `forebay pack remove`: closes all generations of an inactive pack. The host's retention task deletes them later,
+//! together with the pack's records and state.
 
 use clap::Args;
 use forebay_api::Packs;

@@ -1,8 +1,7 @@
 //! `forebay pack install`, `show`, `activate` and `drain`, which manage the generations of a pack on a running host.
 //!
-//! A *generation* is an installed, immutable version of a pack, and the active one gets the new events. Runs that have
-//! started stay on their generation until a *drain* moves them to another or fails them. The host drains one page of
-//! runs per request and skips those that are busy, so the command repeats whole passes until none is left.
+//! Runs that have started stay on their generation until a drain moves them to another or fails them. The host drains
+//! one page of runs per request and skips those that are busy, so the command repeats whole passes until none is left.
 //!
 //! A run's recorded steps may not fit the target's code, so a drain first checks each run against it. A run is
 //! *replayed* if it moves and repeats the steps that differ. It stays as `would_repeat` if one of those is a write, and

@@ -1,8 +1,7 @@
 //! `forebay pack test`: runs a pack's unit tests and fixtures in the real engine.
 //!
-//! A *fixture* is a file of inputs and canned responses. Its result is compared with a stored one, and `--bless`
-//! updates that. Unit tests in JavaScript are run from here too. Those in Rust run under `cargo test`, and start this
-//! command with `--serve` as their simulated host.
+//! A fixture's result is compared with a stored one, and `--bless` updates that. Unit tests in JavaScript are run from
+//! here too. Those in Rust run under `cargo test`, and start this command with `--serve` as their simulated host.
 
 use std::fs;
 use std::io::Write;

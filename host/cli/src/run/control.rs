@@ -1,8 +1,7 @@
 //! `forebay run start`, `signal` and `cancel`.
 //!
-//! A *signal* is a named value that ends the wait of one run. Cancelling a run first lets its flow *compensate*, which
-//! means undoing what it has done, unless the cancellation is forced. It also cancels the runs that this one has
-//! started, which are its *descendants*.
+//! Cancelling a run first lets its flow compensate, unless the cancellation is forced. It also cancels the runs that
+//! this one has started, which are its *descendants*.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -93,8 +93,7 @@ async fn run_of(client: &Client, target: EventOrRun) -> Result<WorkItemId, CliEr
         EventOrRun::Event(id) => id,
     };
     let event: api::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
-    // An event has no run if it still belongs to a legacy worker, the program that the pack is replacing in a
-    // *cutover*.
+    // An event has no run if it still belongs to a legacy worker.
     let run = event
         .runs
         .first()
@@ -130,7 +129,7 @@ fn format_report(report: &api::RunErasure, verb: &str) -> String {
     text
 }
 
-/// Says how to remove a remnant. *Retention* is the cleanup that deletes finished work after a configured period.
+/// Says how to remove a remnant.
 fn remedy(kind: RemnantKind) -> &'static str {
     match kind {
         // The erasure removes what the two runs have exchanged, but not what the other has fetched or sent by itself.

@@ -1,11 +1,8 @@
 //! `forebay run show`, and the text form of runs and executions (RUN-3).
 //!
-//! A *run* is one whole job. It has several *executions* if its flow has continued with an empty journal, or an
-//! operator has replayed it. The first execution has the run's ID. The command prints the run, and then one execution
-//! with its steps, children and log. Other commands reuse the formatters.
-//!
-//! A *step* is an operation that the flow has awaited, such as a request or a sleep, and the *journal* is the record of
-//! an execution's steps. A *child* is a run that a step has started.
+//! A run has several executions if its flow has continued with an empty journal, or an operator has replayed it. The
+//! first execution has the run's ID. The command prints the run, and then one execution with its steps, children and
+//! log. Other commands reuse the formatters.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;

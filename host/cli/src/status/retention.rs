@@ -1,7 +1,7 @@
 //! `forebay status retention`: shows retention periods and cleanup progress.
 //!
-//! *Retention* deletes finished work once it is older than the period of its category, in repeated *passes* over the
-//! database. What is past its period but still there is *overdue*. A *journal* is the record of a run's steps.
+//! Retention deletes finished work in repeated passes over the database. What is past its period but still there is
+//! *overdue*.
 
 use forebay_api as api;
 

@@ -1,12 +1,9 @@
 //! `forebay status shards`: lists Delay Shards with their owner, epoch, progress and latest checkpoint.
 //!
-//! A *Delay Shard* is a partition of the pending messages, which one host owns under a lease. Its *epoch* increases
-//! whenever a host acquires it. Only the owner knows a shard's progress, so those columns are empty for other hosts'
-//! shards.
+//! Only the owner knows a shard's progress, so those columns are empty for other hosts' shards.
 //!
 //! The owner keeps a local index of the shard. `APPLIED` is the number of the last change in the database that this
-//! index has, and `LAG` counts those that it lacks. A *checkpoint* is a snapshot of the index, from which another host
-//! can take over. A *lane* is one tenant's queue for one destination.
+//! index has, and `LAG` counts those that it lacks.
 
 use std::fmt::Write;
 

@@ -4,9 +4,9 @@
 //! longer than its lease, crash or fail an execution. The protocol must hold with all fences, and break without any
 //! one.
 //!
-//! A *legacy worker* is an external program that claims Events, while hosts claim their WorkItems. A host *transfers*
-//! an Event to its own side by marking it as `skipped`, which workers take for finished. A *fence* here is any one
-//! safeguard of the protocol. The WorkItems form one *lane*, a queue of which only the first can be claimed.
+//! A host *transfers* an Event to its own side by marking it as `skipped`, which legacy workers take for finished. A
+//! *fence* here is any one safeguard of the protocol. The WorkItems form one *lane*, a queue of which only the first
+//! can be claimed.
 //!
 //! If only a source's latest event matters, the earlier waiting ones are *superseded*, or ended without running. With
 //! `LatestBySource`, that happens when a host finishes an item, and it claims the latest at once (the *handoff*). With

@@ -33,8 +33,8 @@ use macro_rules_attribute::apply;
 use crate::model::time::Timestamp;
 use crate::named_enum;
 
-/// The lowest limit. It leaves room for new messages beside a backlog that may consist of *poison* messages, which the
-/// API always fails, and whose attempts may hang (LAN-8).
+/// The lowest limit. It leaves room for new messages beside a backlog that may consist of poison messages, whose
+/// attempts may hang (LAN-8).
 const LIMIT_MIN: u32 = 4;
 /// A round goes on sampling for this long once the limit is in use. By then, quick requests have been replaced several
 /// times, and slow ones hold their share of the permits.

@@ -1,8 +1,7 @@
 //! The reasons why a message that is due cannot start an attempt yet.
 //!
-//! A Destination Lane, which is the queue of one tenant's messages to one destination, returns one when the scheduler
-//! asks it for a message and it cannot provide one. Operators see them in the API and the metrics. To *admit* a message
-//! is to record that an attempt starts.
+//! A Destination Lane returns one when the scheduler asks it for a message and it cannot provide one. Operators see
+//! them in the API and the metrics.
 
 use macro_rules_attribute::apply;
 
@@ -11,7 +10,6 @@ use crate::named_enum;
 /// Reason why a due message is not admitted. If several apply, the first variant takes precedence.
 #[apply(named_enum!)]
 pub enum BlockReason {
-    // A gate is the operator's setting that opens, pauses or closes a lane.
     /// The lane's gate is closed.
     LaneClosed,
     /// The lane's gate is paused.
@@ -23,13 +21,13 @@ pub enum BlockReason {
     // the second case, the message waits if it has expired by the new time.
     /// The clock is not trusted.
     ClockUntrusted,
-    // A shard is a partition of the pending messages. One host owns it, and must first load its queues from the store.
+    // The owner of the shard must first load its queues from the store.
     /// The shard has no owner, or its owner is still catching up.
     Recovering,
     // The destination is unknown or invalid on the host that owns the shard.
     /// This host cannot call the destination.
     Capability,
-    // The circuit breaker stops attempts at a failing destination. Probes are the few that test for its recovery.
+    // The circuit breaker stops attempts at a failing destination.
     /// The circuit is open, or half-open with all probes in flight.
     CircuitOpen,
     /// The message is waiting for a retry.

@@ -1,4 +1,4 @@
-//! The circuit breaker, backoff and limits of an *endpoint*, which is one destination as used by one tenant.
+//! The circuit breaker, backoff and limits of an endpoint.
 //!
 //! An endpoint can have many Destination Lanes (queues of messages): one for each ordering key, and two *unordered*
 //! ones, for bulk runs and for everything else. Each [`DestinationLane`](super::DestinationLane) reports the start and

@@ -1,9 +1,7 @@
-//! The certified envelope: a load, and how long a ready, healthy Destination Lane may wait under it (DRR-3, DRR-9).
+//! The *envelope*: a load, and how long a ready, healthy Destination Lane may wait under it (DRR-3, DRR-9).
 //!
-//! A lane is a queue of one tenant's messages to one destination, and its *service gap* is the time for which it waits
-//! to start its next attempt. An attempt starts with its *Publish Admission*, the commit which records that it is being
-//! sent. The timeline, which keeps the messages until they are due, measures the host's load, and compares it with the
-//! envelope to tell whether the bounds applied.
+//! A lane's *service gap* is the time for which it waits to start its next attempt. The timeline measures the host's
+//! load, and compares it with the envelope to tell whether the bounds applied.
 //!
 //! A permit allows one attempt in flight. Whatever other tenants hold, a tenant keeps the permits that the [share
 //! rule](crate::share) guarantees, and its lanes take turns with those. The bound on the service gap follows from that.
@@ -46,14 +44,13 @@ pub struct Envelope {
     /// The highest load, and the fewest cores and permits.
     pub load: HostLoad,
     /// The longest time from a lane becoming ready until it joins the round robin, in milliseconds.
-    // The round robin is the scheduler in which the lanes that have due messages take turns.
     pub discovery_ms: u64,
     /// The longest time that a ready, healthy lane waits for a Publish Admission, in milliseconds.
     pub service_gap_ms: u64,
 }
 
 impl Envelope {
-    /// The envelope that this release is certified for. See `docs/reference/envelope.md`.
+    /// The default envelope. `docs/reference/envelope.md` says where `forebay certify` has passed with it.
     pub const CERTIFIED: Self = {
         let load = HostLoad {
             lanes: 1_000,

@@ -1,12 +1,10 @@
 //! The rules that let a shard move while its attempts stay with the host that sends them (TL-7).
 //!
-//! A shard is a partition of the pending messages, and has one owning host at a time. Its *epoch* increases with each
-//! change of owner. A new owner may find attempts that have no outcome yet. It uses these rules to decide whether their
-//! sender can still record the outcome, or whether it must *recover* them by recording that the outcome is unknown.
+//! A shard's new owner may find attempts that have no outcome yet. It uses these rules to decide whether their sender
+//! can still record the outcome, or whether it must *recover* them by recording that the outcome is unknown.
 //!
-//! An attempt is *admitted* by the commit which records that it is starting. That record names the [`ShardEpoch`], and
-//! only one process ever holds that epoch. A host has a *claim* on a message from choosing it until it has recorded the
-//! outcome. Its heartbeat, a row that it rewrites periodically, lists the epochs in which it has claims, or may still
+//! An attempt is admitted by the commit which records that it is starting. That record names the [`ShardEpoch`], and
+//! only one process ever holds that epoch. A host's heartbeat lists the epochs in which it has claims, or may still
 //! make some. Such an epoch is *live*, whoever owns the shard by now. The owner waits for the attempts of live epochs,
 //! and recovers the others.
 //!

@@ -1,14 +1,12 @@
-//! Decides whether a Destination Lane, which is a queue of one tenant's messages to one destination, may start an
-//! attempt.
+//! Decides whether a Destination Lane may start an attempt.
 //!
-//! The timeline, which keeps messages until they are due, [claims](DestinationLane::claim) a [`Permit`] before it sends
-//! a message, and releases the permit when the attempt ends.
+//! The timeline [claims](DestinationLane::claim) a [`Permit`] before it sends a message, and releases the permit when
+//! the attempt ends.
 //!
-//! A lane has its own *gate*, which opens, pauses or closes it. It shares the circuit breaker and backoff of its
-//! [`Endpoint`] with the other lanes of the same tenant and destination. An *ordered* lane sends the messages of an
-//! ordering key one after another, and has its own in-flight limits. The other messages use two *unordered* lanes, one
-//! for bulk runs and one for the rest, which take turns under the endpoint's limits. The messages themselves are queued
-//! in the timeline's index.
+//! A lane shares the circuit breaker and backoff of its [`Endpoint`] with the other lanes of the same tenant and
+//! destination. An *ordered* lane sends the messages of an ordering key one after another, and has its own in-flight
+//! limits. The other messages use two *unordered* lanes, one for bulk runs and one for the rest, which take turns under
+//! the endpoint's limits. The messages themselves are queued in the timeline's index.
 //!
 //! Invariants:
 //! - No permit is issued beyond the message or byte limit.
@@ -37,8 +35,8 @@ pub struct Permit {
 
 /// The part of a lane's limits that is taken by an attempt which another host may still be sending.
 ///
-/// A lane belongs to a *shard*, a partition of the pending messages that can move between hosts. It moves without
-/// waiting for its requests, so the new owner *inherits* the attempts that have no outcome yet.
+/// A lane belongs to a shard, which can move between hosts. It moves without waiting for its requests, so the new owner
+/// *inherits* the attempts that have no outcome yet.
 #[derive(Debug)]
 #[must_use = "dropping a permit without releasing it leaks lane capacity"]
 pub struct InheritedPermit {

@@ -1,7 +1,6 @@
 //! The permit allocator: shares a host's in-flight messages and bytes between its tenants, across all shards.
 //!
-//! A shard is a partition of the pending messages. Its task acquires a permit here, through `forebay_publisher`, before
-//! it sends a message.
+//! A shard's task acquires a permit here, through `forebay_publisher`, before it sends a message.
 //!
 //! A permit covers one message from claim to outcome. A *stream* is the traffic of one tenant to one destination on
 //! one shard. Its permits count in three [`NestedLedger`]s, by tenant and then by destination: the host's messages,

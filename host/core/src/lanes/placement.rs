@@ -1,9 +1,8 @@
 //! Assignment of shards to hosts by rendezvous hashing with bounded loads.
 //!
-//! A shard is a partition of the pending messages, which one host sends. Every host computes the same assignment from
-//! the same list of live hosts, so no coordinator is needed. For each shard, hosts are ranked by a hash of host and
-//! shard, and the best host with spare capacity wins. Loads differ by at most one, and most shards stay in place when a
-//! host joins or leaves.
+//! Every host computes the same assignment from the same list of live hosts, so no coordinator is needed. For each
+//! shard, hosts are ranked by a hash of host and shard, and the best host with spare capacity wins. Loads differ by at
+//! most one, and most shards stay in place when a host joins or leaves.
 //!
 //! A host that cannot open a shard's local index, or is out of disk space or file descriptors, *withdraws* from the
 //! shard for a while. The shard then goes to the next host, even if that exceeds the host's share. If all hosts have

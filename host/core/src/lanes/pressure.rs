@@ -1,8 +1,5 @@
 //! Slows or stops the sending of messages while a resource that attempts need is running out.
 //!
-//! A *shard* is a partition of the pending messages, which its owning host keeps in a local RocksDB *index*. The shard
-//! *claims* a message to start an attempt, and has a limit on its claims.
-//!
 //! A started attempt must be able to finish: it needs a file descriptor, disk space for its outcome, and an index
 //! write. New claims are therefore reduced while a resource is tight and stopped while it is exhausted. The remainder
 //! is reserved for outcomes, operators' commands and the renewal of the shard's lease; this reserve is not
@@ -86,8 +83,8 @@ pub enum Resource {
     /// Budget for attempts without a recorded outcome, each of which needs recovery.
     UnrecordedAttempts,
     /// Buffer for evidence of service gaps that has not been stored yet.
-    // A service gap is the time for which a queue with due messages waits to send one. The host records these to show
-    // that it keeps its promised bounds, and holds the records in memory while the database does not take them.
+    // The host records service gaps to show that it keeps its promised bounds, and holds the records in memory while
+    // the database does not take them.
     ServiceEvidence,
 }
 

@@ -1,8 +1,8 @@
 //! Executor shapes: the queue classes that an executor serves, the division of a pack's executors into shapes, and the
 //! order in which shapes claim.
 //!
-//! An executor runs one flow at a time, and a queue class is a run's priority. A pack's claim scheduler uses the shapes
-//! so that a bulk backlog cannot delay other runs, and is not starved by them either.
+//! An *executor* runs one flow at a time, of the [queue classes](crate::model::queue) that its shape allows. A pack's
+//! claim scheduler uses the shapes so that a bulk backlog cannot delay other runs, and is not starved by them either.
 //!
 //! | shape | serves | prefers |
 //! |---|---|---|

@@ -1,8 +1,8 @@
 //! The in-flight limits that the two unordered Destination Lanes of one tenant and destination share (LAN-1).
 //!
-//! A Destination Lane is a queue of messages, and an unordered one may send many at once. The limits are part of an
-//! [`Endpoint`](super::Endpoint). A lane takes a permit from them for each attempt. The limit on messages is either
-//! configured, or *adaptive*, which means that it follows the API's latency and errors.
+//! An unordered lane may send many messages at once. The limits are part of an [`Endpoint`](super::Endpoint). A lane
+//! takes a permit from them for each attempt. The limit on messages is either configured, or *adaptive*, which means
+//! that it follows the API's latency and errors.
 //!
 //! The messages of bulk runs have a lane of their own, so that their backlog delays no other message. That must not
 //! double the load on the destination, so both lanes count against one limit. If both have messages, the next permit
@@ -179,8 +179,8 @@ impl SharedLimits {
             let Some(ticket) = ticket else { continue };
             match attempt {
                 AttemptKind::Ordinary => limit.end(ticket, load, now),
-                // A probe is one of the few attempts with which the circuit breaker tests a failing destination. So few
-                // cannot overload it, so a failed probe indicates an outage and is no reason for a lower limit.
+                // The few probes cannot overload a destination, so a failed probe indicates an outage and is no reason
+                // for a lower limit.
                 AttemptKind::Probe => limit.end_probe(ticket, load, now),
             }
         }
@@ -205,9 +205,8 @@ impl SharedLimits {
 
     /// Counts an attempt that another host has started, until `release_inherited` reports its end.
     ///
-    /// The lanes belong to a *shard*, a partition of the pending messages that one host owns at a time. A shard moves
-    /// without waiting for its requests, so the new owner finds attempts in the database that its previous owners may
-    /// still be sending. They load the destination like any others.
+    /// The lanes belong to a shard. A shard moves without waiting for its requests, so the new owner finds attempts in
+    /// the database that its previous owners may still be sending. They load the destination like any others.
     pub(super) fn inherit(&mut self, bytes: u64) {
         self.inherited += 1;
         self.bytes += bytes;

@@ -1,7 +1,7 @@
 //! Turns: bounded batches of scheduling work.
 //!
-//! One task does all the work of a shard, which is a partition of the pending messages. It chooses messages to send for
-//! only one turn at a time, so that a backlog cannot keep it from its other work, such as recording outcomes.
+//! One task does all the work of a shard. It chooses messages to send for only one turn at a time, so that a backlog
+//! cannot keep it from its other work, such as recording outcomes.
 //!
 //! The caller passes a [`Turn`] to the deficit round robin ([`Drr`](super::Drr)), which spends it on the items that it
 //! serves. A *visit* is the period in which the round robin serves one key, until that key's credit is spent. Reaching

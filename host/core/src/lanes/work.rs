@@ -1,9 +1,8 @@
 //! Fair scheduling of work classes on a shard's single writer.
 //!
-//! A shard is a partition of the pending messages. Its owning host keeps them in a local *index*, and one task, the
-//! *writer*, does all of its work. A *work class* is a category of that work, such as expiry. The task asks
-//! [`WorkScheduler::next`] for a class, and gives it one *turn*, which is a bounded batch of records. A *record* is one
-//! item of the class's work, such as a message or an outcome.
+//! One task, the *writer*, does all of a shard's work. A *work class* is a category of that work, such as expiry. The
+//! task asks [`WorkScheduler::next`] for a class, and gives it one *turn*, which is a bounded batch of records. A
+//! *record* is one item of the class's work, such as a message or an outcome.
 //!
 //! Each class has its own queue, weight and per-turn limit. Classes with work are served by a deficit round robin
 //! ([`Drr`]). Each visit to a class grants it `weight * QUANTUM` records of credit, and the class gets turns until the
@@ -44,7 +43,6 @@ pub enum WorkClass {
     // its outcome is recovered by recording the outcome as unknown.
     OutcomeAndControl,
     /// Applying new messages, cancellations and reschedules from the feed.
-    // The feed is the shard's message rows in the database, in the order of their changes. The index follows it.
     SourceApply,
     /// Expiring messages.
     Expiry,
@@ -55,7 +53,6 @@ pub enum WorkClass {
     /// Serving operator queries.
     Query,
     /// Checkpointing the index for the next owner.
-    // A checkpoint is a copy of the index in the object store, which spares the next owner a rebuild from SQL.
     Checkpoint,
 }
 

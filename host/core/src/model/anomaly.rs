@@ -1,11 +1,8 @@
 //! Ways in which an authenticated request can differ from what its route expects.
 //!
-//! A *route* is a pack's webhook URL, with rules for finding three things in a request: the *dedup key*, which
-//! identifies a repeated delivery, the *source key*, which names the object whose events run in order, and the *event
-//! list* of a batch. The JSON around that list is the *companion context*, which each event of the batch gets too.
+//! The JSON around the event list of a batch is the *companion context*, which each event of the batch gets too.
 //!
-//! An anomaly is recorded on the Event, which is the stored webhook. It is never a reason to reject the request
-//! (ADM-7).
+//! An anomaly is recorded on the Event. It is never a reason to reject the request (ADM-7).
 
 use macro_rules_attribute::apply;
 

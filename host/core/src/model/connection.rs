@@ -1,8 +1,8 @@
 //! The life of a tenant's connections to one app, as pure transitions of a [`Roster`] (APP-24).
 //!
-//! A connection has one account and one [`ConnectionId`] for life. Its name only finds it, and can pass to another
-//! connection. The terms are defined in `docs/reference/connections.md`, and [`super::account`] ties work to
-//! connections.
+//! A *connection* is one account that a tenant has connected through an app. It has that account and one
+//! [`ConnectionId`] for life. Its name only finds it, and can pass to another connection. The terms are defined in
+//! `docs/reference/connections.md`, and [`super::account`] ties work to connections.
 //!
 //! ```text
 //!  New ──keep──▶ Connected ──disconnect──▶ Disconnected ──another account takes its name──▶ Replaced

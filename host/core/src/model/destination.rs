@@ -1,9 +1,8 @@
 //! Destinations, which are the APIs and receivers that packs may send to, and their delivery policies.
 //!
 //! A *shared* destination is defined by the operator for all tenants, and an *owned* one belongs to one tenant.
-//! Messages wait for a destination in *lanes* (Destination Lanes), of which each tenant has its own. The lanes are
-//! spread over *shards*, the partitions of the pending messages, each of which has one owning host. A *step* is a
-//! request that a flow makes and awaits. It waits in the same lanes as messages do.
+//! Messages wait for a destination in lanes, of which each tenant has its own. The lanes are spread over shards. Steps
+//! wait in the same lanes as messages do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -278,8 +277,7 @@ impl StepTerms {
     pub const DEFAULT: Self = Self { pack_retries: true, receipts: None };
 }
 
-/// Requirements for sending a request to a destination. A tenant can override them in its *binding*, which is its own
-/// settings for a shared destination.
+/// Requirements for sending a request to a destination. A tenant can override them in its binding.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessPolicy {
     /// Credential to send, looked up in the sender's tenant.

@@ -48,9 +48,8 @@ pub enum OrderingDomain {
 
 /// The ordering key of a lane, which is identified by its fingerprint alone.
 ///
-/// A key can be personal data, such as an email address, which must be erasable on request. The *index*, a host's
-/// RocksDB copy of the pending messages, keeps deleted values in its log, its files and its checkpoints. So only the
-/// fingerprint is stored there (ERA-1).
+/// A key can be personal data, such as an email address, which must be erasable on request. The index keeps deleted
+/// values in its log, its files and its checkpoints. So only the fingerprint is stored there (ERA-1).
 #[derive(Debug, Clone, Default)]
 pub struct LaneKey {
     /// See [`OrderingDomain::fingerprint`].

@@ -121,7 +121,7 @@ impl Event {
 
 /// Returns the [`Event::lasting_key`] of the Event with this ID and dedup key.
 pub fn lasting_key(id: EventId, key: &str) -> &str {
-    // A child's WorkItem, which is its queue row, has the same ID bytes as its Event. Each byte is two hex digits.
+    // A child's WorkItem has the same ID bytes as its Event. Each byte is two hex digits.
     let is_child = key.starts_with("run_") && key == WorkItemId::from_bytes(*id.as_bytes()).to_string();
     if is_child { &key[key.len() - 2 * id.untimed().len()..] } else { key }
 }

@@ -1,8 +1,7 @@
 //! Execution failures, classified for pack authors and operators.
 //!
-//! The *guest* is a pack's code in the sandbox, and *fuel* measures its computation. A run's *journal* records its
-//! requests and their outcomes. A resumed flow is executed again from the start against that journal, and must make the
-//! same requests. A *batch read* fetches data from a provider before a flow starts, for several runs in one call.
+//! A resumed flow is executed again from the start against its journal, and must make the same requests. A *batch read*
+//! fetches data from a provider before a flow starts, for several runs in one call.
 
 use std::fmt;
 use std::time::Duration;
@@ -92,7 +91,7 @@ fn unknown_class(_name: &str) -> UnknownClass {
 }
 
 impl FailureClass {
-    /// Returns the classes that a WorkItem, which is the queue row of an execution, can record.
+    /// Returns the classes that a WorkItem can record.
     pub fn stored() -> Vec<Self> {
         Self::VARIANTS.iter().filter_map(|name| name.parse().ok()).filter(|class| *class != Self::NotRun).collect()
     }

@@ -2,9 +2,8 @@
 //!
 //! The executor collects it in [`FlowChanges`], and the store writes that in the transaction which suspends or finishes
 //! the run. A *source* is the object that an event is about, such as an order. A pack can keep one state document and
-//! named timers for each source. The *guest* is the flow's code in the sandbox, and the *journal* records its steps,
-//! such as requests, with their outcomes. A suspended flow can be resumed by executing it again from the start against
-//! that journal.
+//! named timers for each source. A suspended flow can be resumed by executing it again from the start against its
+//! journal.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -53,9 +52,9 @@ pub struct FlowChanges {
     pub progress: Option<Progress>,
     /// What its guest has needed so far, if one has run.
     pub usage: Option<GuestUsage>,
-    /// The apps (the providers that tenants connect to) that its pack uses. If the tenant has connected another account
-    /// at one of them since the run began, the store refuses its changes of state, timers and records, and its failure
-    /// blocks no later event (APP-26). Empty if the commit has no such change or failure.
+    /// The apps that its pack uses. If the tenant has connected another account at one of them since the run began, the
+    /// store refuses its changes of state, timers and records, and its failure blocks no later event (APP-26). Empty if
+    /// the commit has no such change or failure.
     pub pack_apps: Vec<CredentialName>,
 }
 
@@ -104,7 +103,7 @@ impl FlowChanges {
         self.state.is_some() || !self.timers.is_empty()
     }
 
-    /// Returns `true` if the run has new steps on records, which are the pack's key-value data.
+    /// Returns `true` if the run has new steps on records.
     pub fn uses_records(&self) -> bool {
         self.journal.iter().flat_map(|update| &update.effects).any(|effect| matches!(effect, Effect::Records { .. }))
     }

@@ -1,4 +1,4 @@
-//! Lifecycle of a generation, which is an installed, immutable version of a pack.
+//! Lifecycle of a *generation*, which is an installed, immutable version of a pack.
 //!
 //! A run that has started stays on its generation unless an operator moves it, because other code might not repeat the
 //! steps that it has recorded. When a generation is activated, runs that have not started move to it if their
@@ -83,8 +83,7 @@ impl GenerationStage {
 pub enum UnstartedRuns {
     /// They take the active generation, if that is safe.
     Move,
-    /// They stay where they are until the next activation. So do their successors, the executions in which they
-    /// continue with an empty journal.
+    /// They stay where they are until the next activation. So do their successors.
     Keep,
 }
 
@@ -94,7 +93,6 @@ pub enum StayReason {
     /// It has stored a step, or is executing.
     Started,
     /// It is a replay, whose generation has been chosen.
-    // A replay is a new execution that an operator has started, usually after a failure.
     Replay,
     /// It is a child or a child's successor, and its parent's code relies on its input and result.
     Child,

@@ -1,10 +1,9 @@
 //! The stored journal of a WorkItem: the steps that its flow started, their outcomes and the order of their
 //! completions.
 //!
-//! A WorkItem is the queue row of one execution of a flow, and a *step* is an operation that the host carries out for
-//! the flow, such as a request or a sleep. The *guest* is the flow's code in the sandbox. A guest that is no longer in
-//! memory is rebuilt by a *journal replay*, which executes it from the start and answers its steps from the journal. An
-//! *operator's replay* is a new WorkItem, which *inherits* a copy of the steps of an ended one.
+//! A guest that is no longer in memory is rebuilt by a *journal replay*, which executes it from the start and answers
+//! its steps from the journal. An *operator's replay* is a new WorkItem, which *inherits* a copy of the steps of an
+//! ended one.
 //!
 //! Until it first suspends, an operator's replay decides for each inherited step that its flow asks for whether to
 //! reuse the outcome, or to carry out a *replacement*: a new step with the same number. That suspension discards the
@@ -90,7 +89,7 @@ pub struct JournalHead {
     pub input: Option<RecordedInput>,
     /// The guest's clock in its first segment. An operator's replay inherits it together with the steps.
     pub began_at: Option<Timestamp>,
-    /// The data that the host fetched from a provider before the flow began, in *batch reads* for several runs at once.
+    /// The results of the batch reads that preceded the flow.
     pub readings: Vec<Reading>,
     /// The number of completions that preceded the last successful step. The flow has coped with any failure among
     /// them, so an operator's replay reuses that failure instead of sending the step again.
@@ -102,7 +101,7 @@ pub struct JournalHead {
     /// the operator allows repeating them.
     pub last_write: Option<u32>,
     /// Exceptions to the rule that the guest must repeat its steps exactly. They come from an operator's replay, or
-    /// from a *drain*, which moves an unfinished run to another version of its pack.
+    /// from a drain.
     pub amendments: Amendments,
     /// The first page of steps.
     pub steps: Vec<StepEntry>,
@@ -114,7 +113,7 @@ pub struct JournalHead {
 pub struct RecordedInput {
     /// Time of the first run, from which the flow's age is measured.
     pub started_at: Timestamp,
-    /// The document that the pack keeps for the event's *source*, the object that the event is about, if there was one.
+    /// The document that the pack keeps for the event's source, if there was one.
     pub state: Option<Bytes>,
     /// The tenant's overrides of the pack's settings.
     pub settings: Option<Arc<BTreeMap<String, String>>>,
@@ -250,8 +249,7 @@ pub struct JournalUpdate {
 /// Something that the store does for a step, in the transaction that changes its journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Gives the step the next signal for an address. A *signal* is an event that starts no run, but ends one wait with
-    /// the same address.
+    /// Gives the step the next signal for an address.
     Wait {
         /// Number of the step.
         number: u32,
@@ -263,7 +261,7 @@ pub enum Effect {
         bytes_max: u64,
     },
     /// Starts a child run, or continues the one that the replayed run has started. The step ends with an error if the
-    /// *family*, which is the first run with all its descendants, cannot have another.
+    /// family cannot have another.
     Child {
         /// Number of the step.
         number: u32,
@@ -304,7 +302,7 @@ pub enum Effect {
     Abort(u32),
     /// Ends all outstanding steps, because the journal is full. Only requests that are in flight go on.
     Abandon,
-    /// Reads or writes records, which are the pack's key-value data, and ends the step.
+    /// Reads or writes records, and ends the step.
     Records {
         /// Number of the step.
         number: u32,
@@ -521,8 +519,7 @@ fn header_bytes(headers: &[Header]) -> usize {
     headers.iter().map(|header| header.name.len() + header.value.len()).sum()
 }
 
-/// Returns the error for a step whose message became terminal without a response. An attempt is *uncertain* if the
-/// receiver may or may not have processed it.
+/// Returns the error for a step whose message became terminal without a response.
 ///
 /// Uncertainty takes precedence, because a flow may take any other error to mean that no response was lost. The
 /// exception is a message that was cancelled after an uncertain attempt, which happens only when its run ends or is

@@ -1,11 +1,11 @@
-//! Ordering lanes: FIFO queues of WorkItems (the queue rows of runs) in which only the head may run. In this module,
-//! *lane* always means an ordering lane, and never a Destination Lane.
+//! Ordering lanes: FIFO queues of WorkItems in which only the head may run. In this module, *lane* always means an
+//! ordering lane, and never a Destination Lane.
 //!
 //! This module holds the decisions and the store applies them. The tests explore every interleaving.
 //!
-//! An item belongs to at most two lanes, and has the same position in both: that of its *source*, which is the object
-//! that its event is about, and that of its route. A route can instead coalesce a source's events into a *projection*,
-//! of which one item is active and at most one is queued. Such an item belongs only to its projection lane.
+//! An item belongs to at most two lanes, and has the same position in both: that of its source, and that of its route.
+//! A route can instead coalesce a source's events into a *projection*, of which one item is active and at most one is
+//! queued. Such an item belongs only to its projection lane.
 //!
 //! ```text
 //!  enqueue ──> blockers = lanes with an earlier item

@@ -19,9 +19,7 @@
 //! rescheduled. An *action* is a message that a pack addresses to itself, such as a named timer. It is not sent, but
 //! handed off to a new run.
 //!
-//! The *timeline* is the component that keeps messages until they are due. It partitions them into *shards*, each owned
-//! by one host, and queues them in *lanes*, each for one tenant and destination. A *step* is an operation that a flow
-//! awaits. If it is a request or a sleep, it can travel as a message too.
+//! A step that is a request or a sleep can travel as a message too.
 
 mod lifecycle;
 pub mod limits;
@@ -325,7 +323,7 @@ pub struct NewAction {
     pub name: String,
     /// Pack whose flow receives the action.
     pub pack: PackName,
-    /// Generation (installed version) of the pack that emitted the action and will apply it.
+    /// Generation of the pack that emitted the action and will apply it.
     pub generation: GenerationNumber,
 }
 
@@ -347,8 +345,7 @@ pub struct DueAction {
 pub struct MessageEntry {
     /// Unique ID.
     pub id: MessageId,
-    /// Sequence number in the shard's *feed*, which is the stream of new and changed message rows that the timeline
-    /// applies in order.
+    /// Sequence number in the shard's feed.
     pub seq: u64,
     /// Originating event, or `None` if no flow emitted the message.
     pub event_id: Option<EventId>,
@@ -366,13 +363,12 @@ pub struct MessageEntry {
     pub position: u64,
     /// Current state.
     pub state: MessageState,
-    /// Starts at 1 and increases with every reschedule or redrive (an operator's resending of a failed message). It is
-    /// unrelated to the generation of a pack.
+    /// Starts at 1 and increases with every reschedule or redrive. It is unrelated to the generation of a pack.
     pub generation: u32,
     /// Number of admitted attempts.
     pub attempt: u32,
-    /// The shard's epoch at the latest Publish Admission, or 0 if there has been none. An epoch is one period of
-    /// ownership of the shard, so this tells a later owner whose attempt a `publishing` row is.
+    /// The shard's epoch at the latest Publish Admission, or 0 if there has been none. This tells a later owner whose
+    /// attempt a `publishing` row is.
     pub admitted_epoch: u64,
     /// Scheduled delivery time.
     pub due_at: Timestamp,

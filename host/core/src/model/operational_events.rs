@@ -1,9 +1,9 @@
 //! The settings of *operational events*: messages in which Forebay alerts its operator to problems, such as failed
 //! messages, stopped deliveries, lost authorizations and storage quotas.
 //!
-//! Problems are collected rather than sent one by one. Once per interval, the supervisor (a host's background task)
-//! makes a *report* of all pending ones, which consists of one operational event for each kind of problem. These are
-//! queued and delivered like any other outgoing message. The configuration supplies the settings.
+//! Problems are collected rather than sent one by one. Once per interval, the supervisor makes a *report* of all
+//! pending ones, which consists of one operational event for each kind of problem. These are queued and delivered like
+//! any other outgoing message. The configuration supplies the settings.
 
 use std::time::Duration;
 

@@ -1,11 +1,10 @@
 //! Validated pack manifests. Parsing and validation are done in the `forebay-wasm` crate.
 //!
-//! A pack is a connector in one file. Its [`Manifest`] declares what starts its flows (webhook routes, schedules and
-//! the API), where they may send, and the limits of its *guest*, which is its code in the sandbox. A *source* is the
-//! object that an event is about, and an *app* is the operator's definition of how tenants connect to a provider.
+//! A *pack* is a connector in one file. Its [`Manifest`] declares what starts its flows (webhook routes, schedules and
+//! the API), where they may send, and the limits of its guest.
 //!
 //! A tenant connects its *account* at the provider, such as a Slack workspace, by giving a *grant*, which is OAuth2
-//! tokens or a key. A *step* is an operation that a flow awaits, and the run's *journal* records its outcome.
+//! tokens or a key.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -342,7 +341,7 @@ pub struct GuestLimits {
     pub messages: u32,
     /// Log output between two awaits, in bytes. The excess is dropped and counted.
     pub log_bytes: u64,
-    /// Maximum concurrent calls per generation (installed version of the pack) and host. Further calls wait.
+    /// Maximum concurrent calls per generation and host. Further calls wait.
     pub concurrency: u32,
     /// Maximum number of steps per flow.
     pub steps: u32,
@@ -385,7 +384,7 @@ impl GuestLimits {
     };
 }
 
-/// An inbound webhook route.
+/// A pack's webhook URL, and the rules for the requests to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     /// Last segment of the URL, which is `/in/{tenant}/{path}`, or `/in/{path}` for the route of an app.
@@ -476,8 +475,8 @@ pub struct AppRoute {
     pub name: CredentialName,
     /// Location of the account.
     pub account: AccountRule,
-    /// Whether the events of a batch also get their *companion*, which is the JSON around their list. It may describe
-    /// the other accounts of the batch, which belong to other tenants.
+    /// Whether the events of a batch also get their companion, which is the JSON around their list. It may describe the
+    /// other accounts of the batch, which belong to other tenants.
     pub shares_companion: bool,
 }
 
@@ -625,7 +624,7 @@ pub enum Coalescing {
     SourceProjection,
 }
 
-/// Effect of a failed head, which is the first run of an ordering lane, on the runs behind it.
+/// Effect of an ordering lane's failed head on the runs behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailedHeadPolicy {
     /// Policy while the head is being retried.

@@ -1,7 +1,7 @@
 //! Queue classes, which are the priorities of runs.
 //!
-//! Each executor (a task that executes one flow at a time) accepts a set of classes, and claims only runs of those. A
-//! run gets its class when it is enqueued, and the class never changes.
+//! Each executor accepts a set of classes, and claims only runs of those. A run gets its class when it is enqueued, and
+//! the class never changes.
 
 use macro_rules_attribute::apply;
 

@@ -1,8 +1,8 @@
 //! Requests and results of batch reads.
 //!
-//! Before a flow runs, its pack can name the keys that it needs from a *reader*, which is a provider's API for looking
-//! up many keys in one call. The host fetches them and passes the results to the flow. It also stores them with the
-//! run, so that an operator can *verify* it later: execute it again with the same inputs, and compare the output.
+//! Before a flow runs, its pack can name the keys that it needs from a reader. The host fetches them and passes the
+//! results to the flow. It also stores them with the run, so that an operator can *verify* it later: execute it again
+//! with the same inputs, and compare the output.
 
 use bytes::Bytes;
 

@@ -1,11 +1,10 @@
 //! Decides which random values an operator's replay of a run draws anew (RND-2).
 //!
-//! In a *replay*, an operator executes a run again, usually after a failure. It inherits the original run's *journal*
-//! of recorded steps, and sends again the writes that an API had rejected with a 4xx status.
+//! In a *replay*, an operator executes a run again, usually after a failure. It inherits the original run's journal,
+//! and sends again the writes that an API had rejected with a 4xx status.
 //!
 //! The store builds a [`Redraw`] from the original run's journal, and the guest's source of randomness consults it for
-//! each value. A *segment* is the code that a guest executes between two awaits, and a *mark* is the first eight
-//! hexadecimal digits of a number in a request.
+//! each value. A *mark* is the first eight hexadecimal digits of a number in a request.
 //!
 //! A replay normally draws the same values as the original run, or its requests would not match the journal. But an API
 //! answers the idempotency key of a rejected request with the stored error, so a random key of such a request must

@@ -11,9 +11,9 @@ use super::time::Timestamp;
 
 /// The bounds of the rows that existed when a rewind was recorded.
 ///
-/// The *ordinals*, the integer keys of the rows, decide, because they depend on no clock. A new row can still get one
-/// within the bounds: from a host that has lost no commit and keeps its block of ordinals, or on SQLite after retention
-/// has deleted the newest rows. `created_until` ends that.
+/// The ordinals decide, because they depend on no clock. A new row can still get one within the bounds: from a host
+/// that has lost no commit and keeps its block of ordinals, or on SQLite after retention has deleted the newest rows.
+/// `created_until` ends that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredWork {
     /// The lowest ordinal of a WorkItem. Those of replays and timers count down from zero.

@@ -1,7 +1,5 @@
 //! Retention rules for terminal WorkItems and messages.
 //!
-//! A WorkItem is the queue row of one execution of a run, and an Event is its stored input, such as a webhook.
-//!
 //! Unfinished rows are never deleted. An operator can still execute a *dead* (failed) WorkItem again or resend a dead
 //! message, so these are deleted only if the operator has configured a retention period for failures.
 
@@ -28,7 +26,7 @@ pub struct RetentionPeriods {
     pub events: Duration,
     /// Period for messages, measured from when they finished.
     pub messages: Duration,
-    /// Period for the journals (the recorded steps) of successful runs.
+    /// Period for the journals of successful runs.
     pub journals: Duration,
     /// Period for dead WorkItems and messages. `None` retains them until an operator acts.
     pub failed: Option<Duration>,
@@ -56,7 +54,7 @@ pub struct WorkItemRetentionInfo {
     pub finished_at: Option<Timestamp>,
     /// Whether an operator has replayed the item, which creates a new execution for its Event.
     pub is_replayed: bool,
-    /// Whether the item still belongs to an ordering lane, which is a queue of runs that execute one after another.
+    /// Whether the item still belongs to an ordering lane.
     pub is_in_lane: bool,
 }
 

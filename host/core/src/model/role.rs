@@ -13,8 +13,7 @@ pub enum Role {
     Read,
     /// Sends, cancels and reschedules messages. Sends signals, and starts flows whose runs it can then read and cancel.
     Send,
-    // A connection has the credential for a tenant's account at a provider. A link is a single-use URL at which a
-    // customer creates one, by giving consent or entering a key.
+    // A connection has the credential for a tenant's account at a provider.
     /// Creates links, submits keys, reads and deletes connections, and changes their schedules.
     Connect,
     /// Sends and connects. For all tenants, it also creates and deletes tenants.

@@ -1,6 +1,6 @@
 //! The status of a run, as clients and statistics see it.
 //!
-//! The status is not stored. It derives from the state of the run's WorkItem, which is its row in the queue.
+//! The status is not stored. It derives from the state of the run's WorkItem.
 
 use macro_rules_attribute::apply;
 
@@ -38,8 +38,7 @@ impl RunStatus {
     /// Returns the status that follows from the counter of a WorkItem. Its run has another if the host holds it, if it is
     /// cancelling, or if it waits for a request that is being retried.
     ///
-    /// Returns `None` for the WorkItem of a signal. A signal is an event that only resumes a waiting run, so its
-    /// WorkItem is done from the start, and is not a run.
+    /// Returns `None` for the WorkItem of a signal. A signal's WorkItem is done from the start, and is not a run.
     pub const fn counted(state: WorkState, conclusion: Conclusion) -> Option<Self> {
         Some(match (state, conclusion) {
             (WorkState::Ready | WorkState::Blocked, _) => Self::Queued,

@@ -1,8 +1,8 @@
 //! Signals, which a run can wait for, and the callback URLs that send them.
 //!
-//! A signal is an event that starts no flow, but ends one wait with the same [`SignalAddress`]. A flow can also create
-//! a secret callback URL and give it to a provider. A request to that URL becomes a signal whose key derives from the
-//! URL's [`CallbackToken`].
+//! A *signal* is an event that starts no flow, but ends one wait with the same [`SignalAddress`]. A flow can also
+//! create a secret callback URL and give it to a provider. A request to that URL becomes a signal whose key derives
+//! from the URL's [`CallbackToken`].
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,10 +1,10 @@
-//! The SQL statements of a generation (an installed version of a pack), and which of them may run (DST-1).
+//! The SQL statements of a generation, and which of them may run (DST-1).
 //!
 //! A pack defines statements in its manifest, and its flows call them by name on the operator's databases.
 //!
-//! A statement runs if an admin has approved it, or while its destination (the database) lists its pack in
-//! `trusted_packs`. Trust is never recorded as an approval. If an operator withdraws it, every statement that no admin
-//! has read and approved therefore stops running.
+//! A statement runs if an admin has approved it, or while its destination lists its pack in `trusted_packs`. Trust is
+//! never recorded as an approval. If an operator withdraws it, every statement that no admin has read and approved
+//! therefore stops running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

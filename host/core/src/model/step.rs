@@ -1,13 +1,11 @@
-//! Steps: the operations that a flow starts and awaits, and their outcomes.
+//! *Steps*: the operations that a flow starts and awaits, and their outcomes.
 //!
-//! A flow does no I/O of its own. Its code (the *guest*) describes an [`Operation`], and the host carries that out and
-//! records the outcome in the run's journal. A request travels as a message with a [`StepCall`], through the same
-//! queues as any other outbound message. The guest receives a [`StepResponse`] or a [`StepError`].
+//! A flow does no I/O of its own. The guest describes an [`Operation`], and the host carries that out and records the
+//! outcome in the run's journal. A request travels as a message with a [`StepCall`], through the same queues as any
+//! other outbound message. The guest receives a [`StepResponse`] or a [`StepError`].
 //!
 //! To resume a run, the host executes its code again from the start, and answers the operations from the journal. This
-//! is a *journal replay*. An *operator's replay* is instead a new execution of a run, usually after a failure. A
-//! *signal* is an event that ends a wait, *records* are the pack's key-value store, and a *blob* is a response body
-//! that is kept in the object store instead of the journal.
+//! is a journal replay. An *operator's replay* is instead a new execution of a run, usually after a failure.
 
 use std::time::Duration;
 
@@ -347,8 +345,8 @@ pub struct RequestOptions {
     /// Set if the request subscribes one of the pack's routes to the provider's webhooks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registers: Option<Box<Registration>>,
-    /// Set in a [`StepCall`] if its SQL destination kept receipts for this long when the step was stored. A receipt is
-    /// a row in that database which makes a write apply once. The write is then never sent without one (DST-3).
+    /// Set in a [`StepCall`] if its SQL destination kept receipts for this long when the step was stored. The write is
+    /// then never sent without one (DST-3).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipts: Option<Duration>,
     /// Set with [`Self::receipts`] if an operator's replay sends the write again because it has had no response. It may
@@ -456,14 +454,14 @@ impl RequestOptions {
     }
 }
 
-/// Marks a message as a step. Holds what the timeline, which keeps messages until they are due, needs to know about it.
+/// Marks a message as a step. Holds what the timeline needs to know about it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StepTag {
     /// Position of the step in its run's journal.
     pub number: u32,
     /// See [`StepRequest::report_uncertain`].
     pub report_uncertain: bool,
-    /// Whether the message's lane (the tenant's queue for this destination) must back off until the message is due.
+    /// Whether the message's lane must back off until the message is due.
     ///
     /// It is set when a flow retries a request because it has seen a rate limit. The flow may run on another host than
     /// the lane, so the message carries the request to back off.

@@ -32,8 +32,8 @@ const RUNAWAY_BYTES_MIN: u64 = 256 << 20;
 /// What a tenant stores, or a change to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Number of its rows in any state: events, variants (duplicates with another payload), runs, lanes, messages,
-    /// logged attempts, source states, audit entries and blobs (response bodies in the object store).
+    /// Number of its rows in any state: events, variants, runs, lanes, messages, logged attempts, source states, audit
+    /// entries and blobs.
     pub rows: i64,
     /// Uncompressed size of their bodies, headers, journals, documents and contents.
     pub bytes: i64,

@@ -1,10 +1,10 @@
-//! The tenants that a host serves, from its configuration or created at runtime.
+//! The tenants that a host serves, from its configuration or created at runtime. A *tenant* is one of the operator's
+//! customers, with its own URLs, secrets, credentials and data.
 //!
 //! The [`TenantDirectory`] is a host's in-memory copy of their settings, which intake, the store and the timeline
-//! (which keeps messages and timers until they are due) consult without a query. It also decides whose work must wait.
-//! Work is *postponed* while its tenant is inactive or far over its storage quota, and continues by itself afterwards.
-//! A *hold* lasts until an operator releases it. It stops the work that a database has brought back by losing commits,
-//! or all work if the operator asks for that.
+//! consult without a query. It also decides whose work must wait. Work is *postponed* while its tenant is inactive or
+//! far over its storage quota, and continues by itself afterwards. A *hold* lasts until an operator releases it. It
+//! stops the work that a database has brought back by losing commits, or all work if the operator asks for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -211,8 +211,8 @@ impl TenantDirectory {
     /// Returns `true` if the tenant's runs of this pack and origin must wait: the tenant is on hold, disabled or far over
     /// its quota, or no longer has the pack.
     pub fn postpones_runs(&self, tenant: &TenantName, pack: &PackName, origin: RunOrigin) -> bool {
-        // The timeline postpones the timers of a suspended tenant. A successor (the execution in which a flow continues
-        // with an empty journal) does not pass through the timeline, so it is stopped here.
+        // The timeline postpones the timers of a suspended tenant. A successor does not pass through the timeline, so
+        // it is stopped here.
         let is_origin_postponed = self.quota_postpones_runs(tenant, origin)
             || (origin == RunOrigin::Successor && self.postpones_messages(tenant));
         let has_lost_pack = self.get(tenant).and_then(|tenant| tenant.packs).is_some_and(|packs| !packs.contains(pack));
@@ -238,8 +238,8 @@ impl TenantDirectory {
 
     /// Returns the number of the key from which the random seeds of new runs derive. The first has the number 1.
     ///
-    /// A run's random values and idempotency keys derive from a secret *seed key* in the store. An operator can add a
-    /// new key. Each run records the number that it began with, so that its values stay the same.
+    /// A run's random values and idempotency keys derive from a secret seed key in the store. An operator can add a new
+    /// key. Each run records the number that it began with, so that its values stay the same.
     pub fn seed_key(&self) -> u32 {
         self.0.read().seed_key.max(1)
     }

@@ -3,9 +3,8 @@
 //! The configuration and the HTTP client share these rules, so a URL accepted at startup is called as written. Errors
 //! quote at most the host, because the rest of a URL may contain a token.
 //!
-//! A *destination* is an API that the operator has configured with a *base URL* and a credential. A *guest* (a pack's
-//! sandboxed code) adds a path and a query to that URL. It must not be able to leave the base path or override the
-//! base's parameters, however the receiving server parses the result.
+//! A guest adds a path and a query to a destination's base URL. It must not be able to leave the base path or override
+//! the base's parameters, however the receiving server parses the result.
 
 use std::borrow::Cow;
 use std::collections::HashSet;

@@ -1,7 +1,7 @@
 //! Decides which destination an absolute URL of a flow belongs to (URL-1).
 //!
-//! A flow can request a full URL instead of naming a destination, which is a configured API with a base URL and a
-//! credential. A base URL is *above* a URL if both have the same origin, and its path is a prefix of the other's.
+//! A flow can request a full URL instead of naming a destination. A base URL is *above* a URL if both have the same
+//! origin, and its path is a prefix of the other's.
 //!
 //! This happens in two stages. [`map`] uses only the pack's manifest, so its result is the same in every execution. It
 //! can therefore be part of the digest by which the request is recognized when the flow's code is executed again.

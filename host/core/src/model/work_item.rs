@@ -1,7 +1,7 @@
 //! WorkItems, the queue rows that track executions: their states, and the transition after a failure.
 //!
-//! An item is *blocked* while it waits behind another in an ordering lane, which is a queue of runs that execute one
-//! after another. In this module, *lane* always means such a queue.
+//! An item is *blocked* while it waits behind another in an ordering lane. In this module, *lane* always means an
+//! ordering lane.
 //!
 //! ```text
 //!  enqueue ──> blocked ──promote──> ready <──due── delayed
@@ -45,8 +45,7 @@ pub const CRASHES_MAX: u32 = 5;
 /// Kind of execution.
 #[apply(named_enum!)]
 pub enum WorkType {
-    // `prepare`, `run` and `apply` are exports of the pack's code. An Event is a stored input, such as a webhook, and
-    // an action is a message that the pack has addressed to itself, such as a named timer.
+    // `prepare`, `run` and `apply` are exports of the pack's code.
     /// Calls `prepare` and `run` for a received Event.
     ConnectorEvent,
     /// Calls `apply` for a due action.
@@ -83,7 +82,7 @@ pub enum Conclusion {
     Ignored,
     /// It was cancelled.
     Cancelled,
-    // A signal is an event that only resumes a waiting run. Its item is done from the start.
+    // A signal's item is done from the start.
     /// It only stands in for a signal, which has no flow.
     Signal,
 }
@@ -130,7 +129,7 @@ pub struct ClaimedWorkItem {
     pub work_type: WorkType,
     /// Owning tenant.
     pub tenant: TenantName,
-    /// Generation (installed version) of the pack that must execute the item.
+    /// Generation of the pack that must execute the item.
     pub generation: GenerationNumber,
     /// Proof of ownership.
     pub lease: LeaseToken,
@@ -158,7 +157,7 @@ pub struct ClaimedWorkItem {
     /// Whether the item reuses the Event of an earlier one, as an operator's replay and the run of a timer do. Its
     /// messages then get IDs of their own, so that they are not taken for duplicates. `origin` tells the two apart.
     pub replay: bool,
-    /// Size of the item's journal (its recorded steps), or 0 if it has no steps.
+    /// Size of the item's journal, or 0 if it has no steps.
     pub journal_bytes: u64,
     /// Whether the run is being cancelled.
     pub cancellation: Cancellation,

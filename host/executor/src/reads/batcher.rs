@@ -1,7 +1,7 @@
 //! Collects the keys that a batch of events wants to look up, and distributes the results.
 //!
-//! The events are those that were claimed together. Their keys are merged, so that each *reader*, a bulk lookup that
-//! the pack declares, makes as few calls to its API as possible.
+//! The events are those that were claimed together. Their keys are merged, so that each reader makes as few calls to
+//! its API as possible.
 //!
 //! Each event has a [`BatchTicket`], which it either submits a request with or drops. The reads start once every ticket
 //! is accounted for, or when none has been for a whole [`LINGER_INTERVAL`].

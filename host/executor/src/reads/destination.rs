@@ -1,8 +1,7 @@
 //! Sends the calls of batch reads over HTTP.
 //!
-//! A *reader* is a bulk lookup that a pack declares on one of its destinations. Its calls use that destination's base
-//! URL, credential and rate limits, as messages do. Unlike messages, they are sent directly while the events wait in
-//! their executors, and nothing about them is stored first.
+//! A reader's calls use its destination's base URL, credential and rate limits, as messages do. Unlike messages, they
+//! are sent directly while the events wait in their executors, and nothing about them is stored first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ pub struct DestinationTransport {
     pub client: Client,
     /// The host's current destinations.
     pub destinations: watch::Receiver<Arc<Destinations>>,
-    /// Source of credentials, rate limits and bindings, which are a tenant's overrides for a shared destination.
+    /// Source of credentials, rate limits and bindings.
     pub tenants: Tenants,
     /// The clock.
     pub env: Env,

@@ -1,5 +1,4 @@
-//! Makes the API calls for one group of keys, which share a tenant and a *reader*, a bulk lookup that the pack
-//! declares.
+//! Makes the API calls for one group of keys, which share a tenant and a reader.
 //!
 //! `batcher` forms the groups. The guest encodes each call and decodes its response. If a single key may have failed a
 //! call, `bisect` splits the keys, so that the others can still succeed.

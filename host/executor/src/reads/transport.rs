@@ -1,12 +1,10 @@
 //! The transport for batch reads, and the classification of their failures.
 //!
-//! A *reader* is a bulk lookup that a pack declares, and a [`ReaderCall`] is one of its requests. `destination`
-//! implements [`ReadTransport`] over the network. A [`ReadCallError`] says how the waiting events fail, and whether a
-//! single key may be the cause.
+//! A [`ReaderCall`] is one of a reader's requests. `destination` implements [`ReadTransport`] over the network. A
+//! [`ReadCallError`] says how the waiting events fail, and whether a single key may be the cause.
 //!
 //! A call looks up the keys of many events. If one key is suspected, the caller splits the call, so that the other
-//! events can succeed. The transport also tells executors about destinations, for the requests that flows make
-//! themselves (*steps*).
+//! events can succeed. The transport also tells executors about destinations, for the steps of flows.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

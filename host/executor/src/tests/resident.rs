@@ -1,7 +1,6 @@
 //! Tests of how a run resumes: with its response, from memory after a claim, or by journal replay.
 //!
-//! A waiting run is *resident* while its guest is still in memory. Otherwise a journal replay rebuilds its state by
-//! executing the flow from the start.
+//! A run that is not resident needs a journal replay.
 //!
 //! `Harness`, from `crate::testing`, is a real store with its tenants and a manual clock.
 

@@ -1,5 +1,4 @@
-//! Builds the body of a request from its own bytes and ranges of *blobs*, which are response bodies in the object
-//! store.
+//! Builds the body of a request from its own bytes and ranges of blobs.
 //!
 //! A flow names such ranges as *attachments*, so that it can pass on a large body without loading it. [`Blobs::splice`]
 //! checks them before the attempt sends anything, and `upload` then streams the result.

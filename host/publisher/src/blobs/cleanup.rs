@@ -1,7 +1,7 @@
 //! The task that deletes the objects of discarded blobs, and objects that have no row. Every host runs it.
 //!
-//! A *blob* is a response body in the object store, with a row in the database. Retention, an erasure or a failed write
-//! marks the row as *discarded*, and this task then deletes the object, and the row last.
+//! Retention, an erasure or a failed write marks a blob's row as *discarded*, and this task then deletes the object,
+//! and the row last.
 //!
 //! An object without a row is an *orphan*. The database may have lost the row in a failover or the restore of a backup,
 //! or a host with another object store may have deleted it.
@@ -119,9 +119,8 @@ impl Blobs {
             for object in page {
                 let object = object.map_err(|error| self.fail(Unavailable::Objects, error))?;
                 ids.extend(self.id_if_old::<BlobId>(&object));
-                // Each host writes a *marker*, an empty object named after its ID, so that the others can tell that
-                // they share its location. A running host keeps rewriting it, so an old one is left over. One that
-                // cannot be deleted is harmless.
+                // Each host writes a marker, so that the others can tell that they share its location. A running host
+                // keeps rewriting it, so an old one is left over. One that cannot be deleted is harmless.
                 if self.id_if_old::<HostId>(&object).is_some() {
                     let _ = timeout_at(env::deadline(OPERATION_TIMEOUT), self.objects.delete(&object.location)).await;
                 }

@@ -1,7 +1,7 @@
 //! Copies the blobs of a data directory to an object store, when a deployment moves to a database server (MOV-1).
 //!
-//! A *blob* is a large response body that is kept outside the database. A single host keeps its blobs in its data
-//! directory by default, but the hosts that share a database server all need to reach them.
+//! A single host keeps its blobs in its data directory by default, but the hosts that share a database server all need
+//! to reach them.
 
 use std::io;
 use std::path::Path;

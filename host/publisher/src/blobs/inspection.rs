@@ -1,11 +1,10 @@
 //! Checks that a location is the one that the other hosts use, and that it holds the store's blobs (BLB-8).
 //!
-//! A *blob* is a large response body, and the *location* is the directory or bucket that holds the blobs. The *catalog*
-//! is what the database expects there: the live hosts, and a sample of the blobs.
+//! The *location* is the directory or bucket that holds the blobs. The *catalog* is what the database expects there:
+//! the live hosts, and a sample of the blobs.
 //!
-//! Each host writes a *marker*, an empty object named after its ID, beside the blobs before its first heartbeat. A
-//! location is shared if it has the marker of every live host. The database thus records no location, and a move, a
-//! restore or a new disk needs no procedure.
+//! Each host writes a marker beside the blobs before its first heartbeat. A location is shared if it has the marker of
+//! every live host. The database thus records no location, and a move, a restore or a new disk needs no procedure.
 //!
 //! A host that cannot see an older one is *isolated*. It postpones the downloads that can be repeated, and leaves
 //! deletions to the others, so that the blobs stay in one place.

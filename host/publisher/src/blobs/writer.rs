@@ -1,4 +1,4 @@
-//! Streams a response body into a new *blob*, which is an object in the object store with a row in the database.
+//! Streams a response body into a new blob.
 //!
 //! The writer records the row, and reserves the tenant's storage quota as the body grows. From time to time it also
 //! *confirms* that the blob is still wanted, because its run may be erased during the transfer.

@@ -2,9 +2,8 @@
 //!
 //! The same rules apply to `[destinations.NAME]` tables and to destinations set through the admin API.
 //!
-//! A destination is an API, receiver or database that messages are sent to. It is either shared by all tenants, or
-//! *owned* by one, which may set it up itself and so gets stricter limits. A *lane* queues one tenant's messages to one
-//! destination, and a *preset* supplies the defaults for a known provider's API.
+//! A destination is either shared by all tenants, or owned by one, which may set it up itself and so gets stricter
+//! limits.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

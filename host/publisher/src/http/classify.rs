@@ -1,11 +1,10 @@
 //! Classifies HTTP responses and errors.
 //!
-//! The table shows what each result means for the message, and for the destination's circuit breaker. A *refunded*
-//! attempt does not count against the message's retries.
+//! The table shows what each result means for the message, and for the destination's circuit breaker.
 //!
 //! An *unknown* outcome means that the receiver may have processed the request. In the last column, `failed` means that
 //! the destination is at fault, `invalid` that the status blames the message, and `rejected` that either may be the
-//! cause. The *lane* is the tenant's queue for the destination, and the *guard* refuses private addresses.
+//! cause. The *guard* refuses private addresses.
 //!
 //! | result                                 | outcome             | circuit      |
 //! |----------------------------------------|---------------------|--------------|
@@ -27,8 +26,8 @@
 //! The message itself may cause the results marked `*`, so after its first attempt they count as `repeated`.
 //! Otherwise the retries of a few poison messages would open the circuit of a healthy destination.
 //!
-//! A *step* is a request whose response a flow awaits, and it may go to a server outside the destination's base URL. A
-//! failure there is inconclusive, and delays only that step.
+//! A step may go to a server outside the destination's base URL. A failure there is inconclusive, and delays only that
+//! step.
 //!
 //! A response that matches one of the destination's `response_rules` has the rule's verdict, even with a 2xx status.
 //! Otherwise only the head matters, and a slow, truncated or endless body does not change the result. Steps differ; see
@@ -49,8 +48,7 @@ impl AttemptReport {
 
     /// Attributes a failure to `hop`, which is one request in a chain of redirects.
     ///
-    /// A hop outside the base URL says nothing about the destination's health. A *retrieval* is the `GET` to which a
-    /// write was redirected, so that write has already happened.
+    /// A hop outside the base URL says nothing about the destination's health.
     pub(crate) fn at(self, hop: &Hop) -> Self {
         let report = Self { is_unrelated: hop.is_outside, ..self };
         if hop.is_retrieval { report.after_write() } else { report }

@@ -1,7 +1,6 @@
 //! Limits how much of a Destination Lane the requests to one outside origin may occupy (HTP-10).
 //!
-//! A Destination Lane is one tenant's queue for one destination, and allows a limited number of requests in flight. An
-//! *origin* is the scheme, host and port of a URL.
+//! A Destination Lane allows a limited number of requests in flight. An *origin* is the scheme, host and port of a URL.
 //!
 //! A pack may call the `hosts` that it declares, which are outside its destination's base URL. Such requests use the
 //! destination's lane, but their failures do not open its circuit breaker, because they say nothing about the

@@ -1,12 +1,12 @@
 //! Finds the statement that a call names, in the generation that its run is on (DST-1, DST-8).
 //!
-//! A *generation* is an installed version of a pack, whose manifest declares named SQL statements. A statement runs
-//! with the destination's login, so an admin must *approve* its text, unless the destination trusts the whole pack.
+//! A generation's manifest declares named SQL statements. A statement runs with the destination's login, so an admin
+//! must *approve* its text, unless the destination trusts the whole pack.
 //!
 //! A stored call has only the statement's name, and each attempt looks that up. So a run keeps its generation's text
-//! through a deploy. And when an operator moves the run to another generation (a *drain*), that also corrects the calls
-//! that are already queued. Every call passes through here, which makes this the one place that keeps unapproved text
-//! from running, however a run came by its generation.
+//! through a deploy. And a drain to another generation also corrects the calls that are already queued. Every call
+//! passes through here, which makes this the one place that keeps unapproved text from running, however a run came by
+//! its generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -163,8 +163,7 @@ pub(super) fn parse(statement: &PackStatement, target: &SqlTarget) -> Result<Sta
     let family = Family::of_url(&target.url).expect("the URL has been validated");
     let parsed = Statement::parse(name, definition, family);
     let parsed = parsed.map_err(|error| UnfitStatement::Invalid(name.clone(), error))?;
-    // A `key` makes a statement apply only once for the same values. That relies on *receipts*, the rows in the
-    // destination's database that record what has been applied.
+    // A `key` makes a statement apply only once for the same values. That relies on receipts.
     if target.receipts.is_none() && !definition.key.is_empty() {
         return Err(UnfitStatement::NeedsReceipts(name.clone()));
     }

@@ -1,6 +1,4 @@
-//! Tests of the *drain budget*: the most queue rows that a pack may have in flight, across all hosts on one database.
-//!
-//! `Harness`, from `forebay_executor::testing`, is a real store with its tenants and a manual clock.
+//! Tests of the drain budget.
 
 use forebay_testkit::{apply, only_mariadb};
 

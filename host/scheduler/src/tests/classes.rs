@@ -1,8 +1,4 @@
 //! Tests of how a pack's executors are divided among the queue classes `interactive`, `default` and `bulk`.
-//!
-//! An executor's *shape* is the set of classes that it accepts and prefers.
-//!
-//! `Harness`, from `forebay_executor::testing`, is a real store with its tenants and a manual clock.
 
 use std::task::Poll;
 

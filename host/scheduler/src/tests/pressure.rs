@@ -1,6 +1,4 @@
 //! Tests that the scheduler claims less, or nothing, under *pressure*, which is a shortage of the host's resources.
-//!
-//! `Harness`, from `forebay_executor::testing`, is a real store with its tenants and a manual clock.
 
 use super::*;
 use crate::{HostPressure, PressureLevel};

@@ -2,8 +2,6 @@
 //!
 //! In a *streak*, an executor also executes the rows behind its own, the *followers*, and commits them together. In a
 //! *handoff*, a row's commit also claims the next row of the same source.
-//!
-//! `Harness`, from `forebay_executor::testing`, is a real store with its tenants and a manual clock.
 
 use forebay_core::model::event::Event;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy};

@@ -1,13 +1,11 @@
 //! The [`Driver`] for a SQL destination on the MySQL family: it executes a flow's statement, and maintains the
-//! *receipts*, which are rows in that server that record the writes that have been applied.
+//! receipts.
 //!
 //! It has its own implementation of the wire protocol, in the submodules, so that it can bound what the server sends.
 //! The protocol has no pipelining, so each row of parameters takes a round trip.
 //!
-//! A receipt belongs either to a whole call or, if it has a `key_count`, to the *business key* of one row, such as an
-//! order number. The table also has a permanent *mark* for each destination, whose absence shows that it has been
-//! emptied. The parameter `:tenant` is the tenant's name, which the host binds so that a flow cannot act as another
-//! tenant.
+//! The table of receipts also has a permanent mark for each destination, whose absence shows that it has been emptied.
+//! The parameter `:tenant` is the tenant's name, which the host binds so that a flow cannot act as another tenant.
 
 mod connection;
 mod derived;

@@ -1,5 +1,5 @@
-//! The [`Driver`] for a SQL destination on PostgreSQL: it executes a flow's statement, maintains the *receipts*, which
-//! are rows in that database that record the writes that have been applied, and classifies the server's errors.
+//! The [`Driver`] for a SQL destination on PostgreSQL: it executes a flow's statement, maintains the receipts, and
+//! classifies the server's errors.
 //!
 //! It uses tokio-postgres, and logs in with the same code as the store. No setting or prepared statement outlives a
 //! transaction. A transaction pooler can therefore be in between, and a parameter always has the current type of its

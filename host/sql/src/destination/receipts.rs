@@ -1,9 +1,8 @@
 //! The receipts that make a write to a SQL destination apply only once (DST-2, DST-9, DST-10).
 //!
-//! A *receipt* is a row in the destination's own database, which commits together with the write and holds its result. A
-//! retry finds the receipt and returns that result. There is one for each *call*, which is a flow's execution of a
-//! statement, and one for each value of a *business key*: parameters, such as an order number, that the statement
-//! declares to identify a row across calls.
+//! A *receipt* is a row in the destination's own database, which commits together with the write and holds its result.
+//! A retry finds the receipt and returns that result. There is one for each call, and one for each value of a business
+//! key.
 //!
 //! Receipts are in a schema of their own, and their format must never change, because they outlive releases:
 //!

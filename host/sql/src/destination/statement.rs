@@ -2,8 +2,7 @@
 //! server's placeholders.
 //!
 //! This needs no connection, and only tokenizes the text far enough to skip quotations and comments. The host binds
-//! `:tenant` itself, so that a flow cannot act as another tenant. A statement may declare a *business key*: parameters,
-//! such as an order number, by whose values each row is applied only once.
+//! `:tenant` itself, so that a flow cannot act as another tenant.
 
 use std::collections::BTreeMap;
 

@@ -4,10 +4,9 @@
 //! values stay JSON text until the parameter's type is known, because a parser would round large numbers. [`convert`]
 //! accepts only the exact form of each type, and [`super::coercion`] adds the lenient forms (DST-4).
 //!
-//! Values that serve as identities, namely `:tenant` and the *business key* by which rows are deduplicated, also have a
-//! canonical text, so that two spellings of one value cannot count as different.
-//! The host itself binds `:tenant` to the tenant's name, so that a flow cannot act as another tenant, and likewise
-//! `:connection`.
+//! Values that serve as identities, namely `:tenant` and the business key, also have a canonical text, so that two
+//! spellings of one value cannot count as different. The host itself binds `:tenant` to the tenant's name, so that a
+//! flow cannot act as another tenant, and likewise `:connection`.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Finds the message boundaries in what a PostgreSQL server sends, in order to limit its size. This applies to
-//! *destinations*, which are other applications' databases that flows call, and whose servers are not trusted.
+//! Finds the message boundaries in what a PostgreSQL server sends, in order to limit its size. This applies to SQL
+//! destinations, whose servers are not trusted.
 //!
 //! tokio-postgres would buffer a message of up to 2 GiB. The socket therefore passes all received bytes through
 //! [`Frames::scan`] first, which charges each message to the connection's byte allowance, its [`Meter`], as soon as the

@@ -1,5 +1,4 @@
-//! Connects and logs in to PostgreSQL, for both the host's own database and *SQL destinations*, which are other
-//! applications' databases that flows call.
+//! Connects and logs in to PostgreSQL, for both the host's own database and SQL destinations.
 //!
 //! This module opens the socket and negotiates TLS itself, following libpq's `sslmode`. It then has tokio-postgres log
 //! in on that socket, wrapped in a [`StartupSocket`] that inspects the server's messages.

@@ -4,8 +4,8 @@
 //!   clear text. A request for a forbidden method becomes a read error, and tokio-postgres never sees it.
 //! - **The process ID** that the server reports at login. A pooler invents one, so comparing it with `pg_backend_pid()`
 //!   reveals the pooler. tokio-postgres keeps it private.
-//! - **A limit** on what the server sends, if it is a *destination*: another application's database, which is not
-//!   trusted. `Frames` charges each message to a `Meter`, which has the allowance of bytes.
+//! - **A limit** on what the server sends, if it is a destination, which is not trusted. `Frames` charges each message
+//!   to a `Meter`, which has the allowance of bytes.
 
 use std::convert::Infallible;
 use std::error::Error;

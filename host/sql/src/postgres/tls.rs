@@ -1,4 +1,4 @@
-//! TLS for PostgreSQL, and for the MySQL servers that flows call as *SQL destinations*, with libpq's parameters and
+//! TLS for PostgreSQL, and for the MySQL servers that flows call as SQL destinations, with libpq's parameters and
 //! rustls's verification.
 //!
 //! rustls follows the rules of the web, which are narrower than libpq's. It does not verify a certificate that is of

@@ -1,8 +1,7 @@
 //! The catalog of blobs: response bodies that are too large for a journal, and whose contents are in the object store
 //! or in [`parts`].
 //!
-//! A *step* is a request that a run makes, and the run's *journal* records the outcomes of its steps. A step may need
-//! several *attempts*, each of which downloads into a blob of its own.
+//! A step may need several attempts, each of which downloads into a blob of its own.
 //!
 //! The publisher adds a row before it writes an object, and completes the row afterwards. Retention discards the blobs
 //! that nothing can use any more, and their objects are deleted later.

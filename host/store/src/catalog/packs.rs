@@ -1,11 +1,10 @@
 //! Reads installed packs and their generations. The writes are in `install`.
 //!
-//! A *generation* is one immutable, numbered version of a pack: its manifest and its WebAssembly *component*, which is
-//! stored in chunks. At most one generation of a pack is *active* and gets new events. Older ones are still needed
-//! while they have unfinished runs or pending *actions*, which are the messages that carry a flow's timers. The
-//! supervisor polls these reads to decide what to route and load.
+//! A generation consists of its manifest and its WebAssembly component, which is stored in chunks. At most one
+//! generation of a pack is *active* and gets new events. Older ones are still needed while they have unfinished runs or
+//! pending actions. The supervisor polls these reads to decide what to route and load.
 //!
-//! A *WorkItem* is the queue row of a run. `work_item_counter` has the number of those rows in each state.
+//! `work_item_counter` has the number of WorkItems in each state.
 
 pub(crate) mod install;
 pub(crate) mod statements;
@@ -182,8 +181,7 @@ impl Packs<'_> {
     /// Looks up a generation by number.
     ///
     /// If the database loses its latest commits, as when a lagging replica is promoted, the number can go to another
-    /// pack file. The read is therefore *witnessed*: the host notices if what it has read is lost, and drops its
-    /// caches.
+    /// pack file. The read is therefore witnessed, so the host drops its caches if what it has read is lost.
     ///
     /// # Errors
     ///
@@ -284,9 +282,9 @@ const ACTIONS: &str = "
 /// Selects generations that are active, or have claimable or waiting WorkItems or pending actions.
 ///
 /// Reads the rows and not the counters, because a wrong counter would strand work on an unloaded generation. Blocked
-/// rows can be ignored, since each waits behind the first run of its *ordering lane*, a queue of runs that execute one
-/// after another. Waiting rows, whose runs are suspended until a request or a timer ends, have no index, so their
-/// counter is used. That is safe, because they become claimable before they run.
+/// rows can be ignored, since each waits behind the first run of its ordering lane. Waiting rows, whose runs are
+/// suspended until a request or a timer ends, have no index, so their counter is used. That is safe, because they
+/// become claimable before they run.
 pub(crate) const SERVING: &str = "
     SELECT generation.pack, generation.number, generation.number = pack.active_generation AS active, activated_at,
         {has_claimable} AS has_claimable,

@@ -307,8 +307,8 @@ impl Resources<'_> {
     /// Returns the changes after version `after`. With 0, returns all resources.
     ///
     /// The caller caches the result, and versions are used again after a rewind. Any change is therefore read
-    /// *witnessed*, which means that the host notices if what it has read is lost. That costs a write transaction on a
-    /// server, so a plain read first checks whether anything has changed.
+    /// witnessed. That costs a write transaction on a server, so a plain read first checks whether anything has
+    /// changed.
     ///
     /// After a rewind, all work can be on *hold* until an operator releases it. That is stored in a resource too. If
     /// the hold has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).

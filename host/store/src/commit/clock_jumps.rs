@@ -89,8 +89,8 @@ const SCOPES: &str = "SELECT DISTINCT pack, work_type, generation FROM work_item
 /// Moves `sort_key`, which is the end of a delayed run's delay, or of a processing run's lease.
 ///
 /// Leaves out two kinds of rows. The `sort_key` of a run that is postponed until further notice (`{held_from}` or more)
-/// is not a time, and must keep its exact value to be found again. A *mirror* is a run whose Event can also be claimed
-/// by a legacy worker, an older program that polls an inbox table. If it is delayed, it has its time from that worker.
+/// is not a time, and must keep its exact value to be found again. If a mirror is delayed, it has its time from its
+/// legacy worker.
 const MOVE_RUNS: &str = "
     UPDATE work_item {index:work_item_claim}
     SET sort_key = sort_key + :jump_ms,
@@ -296,9 +296,9 @@ async fn move_runs(tx: &mut Transaction<'_>, state: WorkState, jump_ms: i64) -> 
 
 /// Makes hosts drop their copies of the messages' old due times.
 ///
-/// Pending messages are partitioned into *shards*. A shard's owner keeps a local index of them, with checkpoints, and
-/// updates it from the shard's *feed*, the numbered sequence of its message changes. This skips a number in every feed,
-/// and marks the feed as trimmed up to there. Any index then seems to have missed a change, and is rebuilt.
+/// A shard's owner keeps a local index of them, with checkpoints, and updates it from the shard's feed. This skips a
+/// number in every feed, and marks the feed as trimmed up to there. Any index then seems to have missed a change, and
+/// is rebuilt.
 async fn outdate_indexes(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     tx.uses_shards = true;
     tx.connection.buffer(query!(SKIP_SEQUENCE));

@@ -1,8 +1,8 @@
 //! Limits on what tenants' API requests take of the read pool and the write queues (ACC-8).
 //!
 //! Running flows and incoming webhooks use the same connections and commits. Without a limit, searches would hold every
-//! connection, and batches of cancellations would fill every *group*, the writes that share one transaction. The tenant
-//! is attached to the task, so that the limits cover every store method that a handler calls.
+//! connection, and batches of cancellations would fill every group. The tenant is attached to the task, so that the
+//! limits cover every store method that a handler calls.
 
 use std::sync::Arc;
 

@@ -51,7 +51,7 @@ use crate::time::{DatabaseTime, StoreTime};
 /// Settings that are fixed for the duration of a transaction.
 #[derive(Clone)]
 pub(crate) struct TxContext {
-    /// Number of Delay Shards, the partitions of the pending messages. Each is owned by one host.
+    /// Number of Delay Shards.
     pub(crate) shard_count: u16,
     /// A counter is the sum of several rows, called *stripes*. This writer updates only this one, to avoid contending
     /// with other writers.
@@ -72,8 +72,7 @@ pub(crate) enum TxClock {
 /// One result per request, in request order.
 pub(crate) type Results<A> = Vec<Result<A, StoreError>>;
 
-/// The key that, together with the state, partitions WorkItems (the queue rows of runs) for claiming and counting. A
-/// generation is an installed version of a pack.
+/// The key that, together with the state, partitions WorkItems for claiming and counting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Scope {
     pub(crate) pack: PackName,
@@ -87,7 +86,7 @@ from_row!(Scope { pack, work_type, generation });
 pub(crate) struct Transaction<'c> {
     /// Connection on which the transaction is open.
     pub(crate) connection: Connection<'c>,
-    /// Allocators of *ordinals*, the integer keys of new rows. A rollback leaves gaps.
+    /// Allocators of ordinals. A rollback leaves gaps.
     pub(crate) sequences: Sequences,
     /// Tenants and generations known to exist. Discarded on rollback.
     pub(crate) authority: Authority,
@@ -114,7 +113,7 @@ pub(crate) struct Transaction<'c> {
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
     /// The runs that have continued in a successor.
     pub(crate) continuations: Vec<Continuation>,
-    /// Entries appended to the shards' *feeds*, the sequences of message changes that their owners follow.
+    /// Entries appended to the shards' feeds.
     pub(crate) feeds: FeedUpdates,
     /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
     pub(crate) obsolete_messages: Vec<(MessageId, Timestamp)>,
@@ -130,9 +129,9 @@ pub(crate) struct Transaction<'c> {
     /// Number of requests that only looked, and whose callers keep nothing of what they saw, such as a claim that found
     /// no work. See `needs_witness`.
     pub(crate) inspections: usize,
-    /// Whether a *gate* changed, which says if a queue of messages is open, paused or closed.
+    /// Whether a gate changed.
     pub(crate) gates_changed: bool,
-    /// Whether a *resource* changed, which is a document of the configuration that all hosts cache.
+    /// Whether a resource changed.
     pub(crate) resources_changed: bool,
     /// Failures to report to the operator.
     pub(crate) incidents: IncidentDeltas,
@@ -232,8 +231,7 @@ impl<'c> Transaction<'c> {
         Ok(())
     }
 
-    /// Returns `true` if the commit of this many requests must advance the store's *witness*, the commit numbers by
-    /// which a host notices that the database has lost commits.
+    /// Returns `true` if the commit of this many requests must advance the store's witness.
     ///
     /// On a server, that is every commit of which the host keeps anything, even if it has only read. A SQLite database
     /// can only lose commits while it is closed, so all that can outlive the loss is the shards' indexes on disk. Those
@@ -250,8 +248,8 @@ impl<'c> Transaction<'c> {
         self.count_concluded(scope, from, to, Conclusion::Returned);
     }
 
-    /// Like [`Self::count_work_item`], for a transition that also sets the item's *conclusion*, the way in which it has
-    /// ended, such as by cancellation. Items are counted under `Returned` until they have another.
+    /// Like [`Self::count_work_item`], for a transition that also sets the item's conclusion, such as a cancellation.
+    /// Items are counted under `Returned` until they have another.
     pub(crate) fn count_concluded(&mut self, scope: &Scope, from: Option<WorkState>, to: WorkState, why: Conclusion) {
         if let Some(from) = from {
             self.uncount_work_item(scope, from, Conclusion::Returned);

@@ -74,7 +74,7 @@ pub(crate) struct Writer {
     bytes: Arc<Semaphore>,
     bytes_max: u32,
     pub(crate) notifiers: Notifiers,
-    /// What decides the *shard* of a new message, which is the partition of the pending messages that it joins.
+    /// What decides the shard of a new message.
     pub(crate) partitions: watch::Sender<Partitions>,
     /// The tenants' states and quotas, by which writes refuse or postpone work.
     pub(crate) tenants: watch::Sender<TenantDirectory>,

@@ -4,9 +4,8 @@
 //! transaction. The writer calls those modules, so they must not depend on it. Rare writes need no request type. They
 //! live with their subject, and pass a closure to [`Store::write`] or [`Store::command`].
 //!
-//! Pending outgoing messages are partitioned into *shards*. A host sends a shard's messages only while it has the
-//! shard's lease, and each acquisition of that lease has a new number, its *epoch*. The owner keeps a local index of
-//! the messages, which it updates from the shard's *feed*, the numbered sequence of their changes.
+//! A host sends a shard's messages only while it has the shard's lease. The owner keeps a local index of the messages,
+//! which it updates from the shard's feed.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -64,7 +63,7 @@ impl Store {
     }
 
     /// Like [`Store::write`], for up to `rows` rows. The number decides how many writes share a commit, and how many
-    /// *ordinals* (integer keys of new rows) the writer reserves for this one.
+    /// ordinals the writer reserves for this one.
     pub(crate) async fn write_rows<A: Send + 'static>(
         &self,
         name: &'static str,
@@ -98,7 +97,7 @@ impl Store {
     }
 
     /// Like [`Store::write_rows`], for a transaction that mostly reads and that delivery waits for. It cannot allocate
-    /// ordinals, the integer keys of new rows.
+    /// ordinals.
     pub(crate) async fn write_feed<A: Send + 'static>(
         &self,
         name: &'static str,
@@ -210,8 +209,7 @@ impl Messages<'_> {
         self.store.writer.submit(Request::Record, OwnerRequest { lease, items: outcomes, now }).await
     }
 
-    /// Records the outcomes of direct attempts that were admitted under `lease`. Idempotent. A *direct attempt* is a
-    /// run's request that was sent at once, without being queued as a message.
+    /// Records the outcomes of direct attempts that were admitted under `lease`. Idempotent.
     ///
     /// A request that has got no response for its run becomes a message, so that the ordinary rules for retries apply.
     /// If an attempt is given without an outcome, that message is left `publishing`. This is how a shard's new owner
@@ -245,8 +243,7 @@ impl Messages<'_> {
 }
 
 impl Leases<'_> {
-    /// Claims and leases eligible WorkItems (the queue rows of runs). Each is first in its *ordering lanes*, the queues
-    /// of runs that must execute one after another.
+    /// Claims and leases eligible WorkItems. Each is first in its ordering lanes.
     ///
     /// Rows with an expired lease come first, then ready rows of the preferred priority classes, then other ready rows.
     /// Each tier is ordered by lane ordinal, `run_after`, creation time and id. A bounded number of due delayed rows is
@@ -397,9 +394,8 @@ impl Shards<'_> {
         self.store.writer.notifiers.hosts.subscribe()
     }
 
-    /// Records a checkpoint and prunes all but the shard's newest `retained_max`. A *checkpoint* is a copy of the
-    /// shard's index in the object store, which spares the next owner a rebuild. It is valid only once it is recorded
-    /// here.
+    /// Records a checkpoint and prunes all but the shard's newest `retained_max`. A checkpoint is valid only once it is
+    /// recorded here.
     ///
     /// Returns the retained checkpoints, newest first, or `None` without making changes if the lease was lost.
     ///

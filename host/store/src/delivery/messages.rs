@@ -1,15 +1,13 @@
 //! The types and reads of messages (queued outgoing requests), and the commands with which operators change them.
 //!
-//! A message belongs to a *shard*, a partition of the pending messages that one host leases. That *owner* learns of it
-//! from the shard's `feed` of changes, and keeps a [`MessageEntry`] for it in a local index. When the message is due,
-//! the publisher asks for *Publish Admission*, which durably records that an attempt is starting. It then sends the
+//! A message belongs to a shard. Its owner learns of the message from the shard's `feed`, and keeps a [`MessageEntry`]
+//! for it in a local index. When the message is due, the publisher asks for Publish Admission. It then sends the
 //! [`Payload`] and stores an [`OutcomeRecord`]. `transitions` applies these changes.
 //!
 //! A message's *generation* counts how often it has been scheduled anew, so that a claim from before a reschedule can
 //! be recognized as stale. It is unrelated to the generation of a pack.
 //!
-//! Some messages carry a *step*: a request or a timer that a run is waiting for. An attempt is *uncertain* if the
-//! receiver may or may not have processed it, as after a timeout.
+//! Some messages carry a step.
 
 pub(crate) mod actions;
 pub(crate) mod attempts;
@@ -205,7 +203,7 @@ pub enum RedriveOutcome {
         /// The new generation.
         generation: u32,
     },
-    /// The message is not *dead*, which means failed for good. Contains its current state.
+    /// The message is not dead. Contains its current state.
     NotDead(MessageState),
     /// The message expired at this time.
     Expired(Timestamp),

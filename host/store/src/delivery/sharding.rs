@@ -1,13 +1,13 @@
-//! Maps messages to Delay Shards, the partitions of the pending messages that hosts divide between them.
+//! Maps messages to Delay Shards.
 //!
 //! The messages of one tenant and destination form a Destination Lane, and have a *home* shard, which is a hash of the
 //! two names. The destination's [`Spread`] can let them leave it in two ways: a message's ID may choose among several
 //! consecutive shards, and a run's step may go to a shard of the host that executes the run.
 //!
 //! Ordering and in-flight limits are enforced only within a shard, which is why a lane stays in one by default. An
-//! operator can partition a busy destination instead, which spreads its unordered messages. A *step* is a request that
-//! a flow waits for. Sending it from the run's own host lets the response reach the run while that is still in memory,
-//! so steps stay local unless the destination has a configured limit (STP-17).
+//! operator can partition a busy destination instead, which spreads its unordered messages. Sending it from the run's
+//! own host lets the response reach the run while that is still in memory, so steps stay local unless the destination
+//! has a configured limit (STP-17).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

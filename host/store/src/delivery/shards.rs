@@ -1,5 +1,4 @@
-//! The leases on Delay Shards. A shard is a partition of the pending messages, and one host at a time owns it and sends
-//! them.
+//! The leases on Delay Shards.
 //!
 //! Every acquisition increments the shard's *epoch*, which is the fencing token. A transaction that relies on a lease
 //! *fences* it: the commit includes a compare-and-swap that fails if the epoch has changed. [`ShardSet`] collects those
@@ -45,8 +44,7 @@ pub struct ShardRow {
     pub epoch: u64,
     /// Lease expiry, unless renewed.
     pub lease_until: Timestamp,
-    /// Last sequence number in the shard's *feed*, the numbered sequence of changes to its messages that the owner
-    /// follows.
+    /// Last sequence number in the shard's feed.
     pub last_seq: u64,
 }
 

@@ -1,11 +1,9 @@
 //! Direct attempts: requests of a flow that are sent at once, without being queued as messages. The step's row is their
 //! only record (STP-10).
 //!
-//! A step is attempted directly if its Destination Lane, the tenant's queue for that destination, has room. The lane
-//! belongs to a *shard*, a partition of the pending messages that one host at a time leases. The commit that stores the
-//! step sets `step.shard`. That is its Publish Admission, the durable record that an attempt is starting, and the
-//! response clears it again. If the attempt ends in any other way, the step becomes a message that is `publishing`, to
-//! which the ordinary rules for outcomes and recovery apply.
+//! A step is attempted directly if its Destination Lane has room. The commit that stores the step sets `step.shard`.
+//! That is its Publish Admission, and the response clears it again. If the attempt ends in any other way, the step
+//! becomes a message that is `publishing`, to which the ordinary rules for outcomes and recovery apply.
 //!
 //! The run asks the lane through `publisher::step_lanes`, `queue::finalize` commits the admission, and
 //! `publisher::step_path` sends the request. The outcome comes back to `queue::finalize` if the run records it with its
@@ -14,8 +12,7 @@
 //! A shard's new owner also turns the direct attempts that it inherits into messages, while they are still in flight.
 //! It can then wait for them, or retry them if their host has died, in the same way as for any message.
 //!
-//! The lock on the WorkItem protects the row. An outcome must name the *epoch* that has admitted its attempt, which
-//! identifies one host's lease of the shard.
+//! The lock on the WorkItem protects the row. An outcome must name the epoch that has admitted its attempt.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Deletes journals, the recorded steps of runs, together with the runs' inputs and logs. Retention calls this when it
-//! deletes a run, or *prunes* it: keeps the run, but at most one of its steps. That step has the flow's response to its
-//! webhook, which a duplicate of the webhook must still get.
+//! Deletes journals, together with the runs' inputs and logs. Retention calls this when it deletes a run, or *prunes*
+//! it: keeps the run, but at most one of its steps. That step has the flow's response to its webhook, which a duplicate
+//! of the webhook must still get.
 //!
 //! A journal can have 100,000 steps, so this works in pages. The transaction that deletes or prunes a run handles a
 //! short journal completely. A long one stays behind, and `deleted_journal` lists it until its last step is gone.

@@ -1,9 +1,9 @@
 //! Reads and writes journals: the tables `step` and `flow_input`.
 //!
-//! A *journal* lists the steps that a run has started, with their outcomes. The executor reads it for a *journal
-//! replay*, which rebuilds a flow's state by executing its code again. It first loads the *head*, which is the flow's
-//! input and the first page of *entries* (steps without their requests), and then further pages. A step's *reception*
-//! is the position and time at which the flow received its outcome, which a journal replay must reproduce.
+//! A *journal* lists the steps that a run has started, with their outcomes. The executor reads it for a journal replay.
+//! It first loads the *head*, which is the flow's input and the first page of *entries* (steps without their requests),
+//! and then further pages. A step's *reception* is the position and time at which the flow received its outcome, which
+//! a journal replay must reproduce.
 //!
 //! An *operator's replay* is something else: a new WorkItem that runs an ended one again. It *inherits* a copy of that
 //! one's steps, reuses the outcomes that it can, and replaces the other steps.

@@ -5,10 +5,10 @@
 //! match the journal. But an API may answer the idempotency key of a rejected write with the same error forever. The
 //! values that went into such writes must therefore change, and a [`Redraw`] describes them.
 //!
-//! A *completion* is the delivery of one step's outcome to the flow. A step's `completion` is its position in that
-//! order, and `started_after` is the number of completions before it was started. A failure counts as *handled* if the
-//! flow started a successful step after receiving it, as when it creates a resource after a 404. A replay reuses such a
-//! failure from the journal instead of sending the request again, so its values must stay.
+//! A step's `completion` is its position in the order in which the flow has received the outcomes, and `started_after`
+//! is the number of completions before it was started. A failure counts as *handled* if the flow started a successful
+//! step after receiving it, as when it creates a resource after a 404. A replay reuses such a failure from the journal
+//! instead of sending the request again, so its values must stay.
 //!
 //! Nothing is stored for this. The predecessors have ended and are retained with their Event, and outcomes that arrived
 //! after a replay was created are ignored. Every execution of the replay therefore gets the same result.

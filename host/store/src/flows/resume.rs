@@ -97,8 +97,8 @@ pub(crate) struct LockedRuns {
 }
 
 impl Journals<'_> {
-    /// Every host must call [`Self::wake_runs`] at least this often, unless the store is *quiet*: nothing has been
-    /// written for some seconds, so no run can have got a new `wake_at`.
+    /// Every host must call [`Self::wake_runs`] at least this often, unless the store is quiet, when no run can have
+    /// got a new `wake_at`.
     pub const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Wakes a page of the runs whose timers may have run out. Returns the time until that is due again, if any waits.
@@ -147,8 +147,8 @@ pub(crate) async fn finish_messages(
     let mut waits = Vec::new();
     for timer in timers {
         let Some(&OpenStep { kind, message_id }) = open.steps.get(&key(&timer)) else { continue };
-        // Moving a run to another version of its pack (a *drain*) can truncate its journal. Another step can then have
-        // the number of the one that this timer was for.
+        // A drain can truncate a run's journal. Another step can then have the number of the one that this timer was
+        // for.
         if message_id != timer.step.message {
             continue;
         }
@@ -218,8 +218,8 @@ impl LockedRuns {
             if let (StepKind::Call | StepKind::Wait, Ok(response), Some(run)) =
                 (kind, &outcome, self.runs.get(&work_item))
             {
-                // A child's result or a signal can name *blobs*, large bodies in the object store. They must now be
-                // kept for as long as the receiving run's Event.
+                // A child's result or a signal can name blobs. They must now be kept for as long as the receiving run's
+                // Event.
                 references::add(tx, run.event_id.as_bytes(), &run.tenant, &response.body).await?;
             }
             timers.extend(kind.has_timer().then_some(message_id));

@@ -4,11 +4,8 @@
 //! here, once per transaction and after the requests, so a signal can meet a wait of the same group, and a child its
 //! parent. A transaction without effects executes no statement here (STP-9).
 //!
-//! A *signal* is an event that ends a step which *waits* at the same *address* (a name and key within a tenant and
-//! pack). A flow *withdraws* a wait that has lost a race, so that it consumes no signal. *Records* are a pack's
-//! key-value data. A *child* is a run that another has started. A *wind-down* ends the outstanding steps of a run that
-//! has ended or is cancelled, a page per transaction. An *ordering lane* is a queue of runs that execute one after
-//! another, such as those with the same source key.
+//! A flow withdraws a wait that has lost a race, so that it consumes no signal. A wind-down ends the outstanding steps
+//! of a run that has ended or is cancelled, a page per transaction.
 //!
 //! Invariant: a step that has a timer is ended by whoever first finds it outstanding while holding the lock on its
 //! WorkItem. That may be the timer, a signal, the child, a withdrawal or a cancellation.
@@ -124,8 +121,7 @@ impl Runs<'_> {
     }
 }
 
-/// Cancels the last run of each *chain* (a run with the successors that it has continued as), and begins to cancel its
-/// descendants.
+/// Cancels the last run of each chain, and begins to cancel its descendants.
 ///
 /// Successors are looked up after their predecessors are locked, so that a run cannot escape by continuing meanwhile.
 pub(crate) async fn cancel_chains(
@@ -310,8 +306,7 @@ async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlErr
 async fn store_events(tx: &mut Transaction<'_>, webhooks: Vec<EncodedWebhook>) -> Result<(), SqlError> {
     for EncodedWebhook { webhook, .. } in &webhooks {
         for event in &webhook.events {
-            // A child's input or a signal can name *blobs*, large bodies in the object store. They must be kept for as
-            // long as the new Event.
+            // A child's input or a signal can name blobs. They must be kept for as long as the new Event.
             references::add(tx, event.id.as_bytes(), &webhook.tenant, &event.body).await?;
         }
     }

@@ -3,8 +3,8 @@
 //! This turns the rows of a run's journal into the types of the admin API. It adds the state of each step's message,
 //! its failed attempts and the child that it has started. `operations::query` uses it for run details and listings.
 //!
-//! A step's *message* is the queued row that carries its request or its timer. A request that could be sent at once is
-//! a *direct attempt* (`is_direct`), and has no message: the step's own row records it.
+//! A step's *message* is the queued row that carries its request or its timer. A direct attempt (`is_direct`) has no
+//! message: the step's own row records it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -257,7 +257,7 @@ pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Executio
         if !run.state.is_terminal() && run.waiting_for.len() < WAITS_MAX {
             run.waiting_for.extend(Wait::of(&step));
         }
-        // The "child" of this step is the successor, in which the flow goes on with an empty journal.
+        // The "child" of this step is the successor.
         if step.kind == StepKind::Continue {
             run.continued_as = step.child.as_ref().map(|successor| successor.id);
         }

@@ -1,20 +1,18 @@
-//! Named timers, with which a flow schedules a later run for its source (the object that its event is about).
+//! Named timers, with which a flow schedules a later run for its source.
 //!
 //! Setting a timer stores an *action*: a message that becomes a WorkItem when it is due. A row of `timer` points to the
 //! action that a name currently stands for, so setting the name again replaces the timer.
 //!
 //! That row alone decides whether a timer runs, because a replaced action may have become a WorkItem already. The row
-//! is checked once that WorkItem is first in its source's *ordering lane*, the queue in which the runs of a source
-//! execute one after another. All earlier flows of the source have then committed. Cancelling the action's message only
-//! avoids an unnecessary WorkItem.
+//! is checked once that WorkItem is first in its source's ordering lane. All earlier flows of the source have then
+//! committed. Cancelling the action's message only avoids an unnecessary WorkItem.
 //!
-//! A timer is a descendant of the run that has set it, and is cancelled with that run (CAN-3). Its *ancestry*, the list
-//! of the runs above it, is in the timer's row until it fires, and in the new run's row from then on. The lock on its
-//! message decides between the firing and a cancellation.
+//! A timer is a descendant of the run that has set it, and is cancelled with that run (CAN-3). Its ancestry is in the
+//! timer's row until it fires, and in the new run's row from then on. The lock on its message decides between the
+//! firing and a cancellation.
 //!
-//! A cancelled flow may *compensate*, that is, undo its work, and the cancellation must spare what it starts for that.
-//! A timer's `shielded_depth` is the number of its ancestors, from the root down, for which it is part of a
-//! compensation.
+//! A cancelled flow may compensate, and the cancellation must spare what it starts for that. A timer's `shielded_depth`
+//! is the number of its ancestors, from the root down, for which it is part of a compensation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;

@@ -3,8 +3,7 @@
 //!
 //! Each page is first scanned on a read connection. If there are candidates, a write transaction locks them, checks
 //! them again and deletes them. The scan follows the index on `retention_key`, a generated column that has a row's
-//! finish time. It is negated for failed (*dead*) rows, which have their own period. Ties are ordered by *ordinal*, the
-//! row's integer primary key.
+//! finish time. It is negated for failed (dead) rows, which have their own period. Ties are ordered by ordinal.
 //!
 //! Rows are deleted in groups:
 //! - a terminal message and its payload
@@ -71,7 +70,7 @@ pub enum RetentionCategory {
     Events,
     /// Events whose WorkItem is dead.
     DeadEvents,
-    /// Journals (the recorded steps) of successful runs, which can be deleted long before the runs themselves.
+    /// Journals of successful runs, which can be deleted long before the runs themselves.
     Journals,
 }
 

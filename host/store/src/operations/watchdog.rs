@@ -1,10 +1,8 @@
-//! The reads and corrections of the watchdog, the supervisor's safety net that looks for overdue work and for times
-//! that were stored while a clock was ahead (OBS-9).
+//! The reads and corrections of the watchdog (OBS-9).
 //!
 //! This module has the view of the store as a whole. `runs` has that of the queue and the schedules, `messages` that of
-//! the shards, `stuck` reports the runs whose requests keep failing, and `holds` looks after the held steps. A *shard*
-//! is a partition of the messages, which one host at a time leases and sends. A host's *heartbeat* says until when the
-//! others count it as alive.
+//! the shards, `stuck` reports the runs whose requests keep failing, and `holds` looks after the held steps. A host's
+//! heartbeat says until when the others count it as alive.
 //!
 //! Invariants:
 //! - On a server, every read is part of a write transaction. A connection that only reads could stay on a former
@@ -36,8 +34,8 @@ const LAST_HEARTBEAT: &str = "SELECT live_until FROM host ORDER BY live_until DE
 const LAST_SHARD_LEASE: &str = "
     SELECT lease_until FROM shard WHERE owner IS NOT NULL ORDER BY lease_until DESC LIMIT 1";
 
-/// Selects two counters, which hosts poll through their read connections to learn of changes. One is for the *gates*,
-/// which pause or close destinations, and one for the *resources*, the configuration that is stored in the database.
+/// Selects two counters, which hosts poll through their read connections to learn of changes. One is for the gates, and
+/// one for the resources.
 const VERSIONS: &str = "SELECT value FROM mark WHERE name IN ('gates', 'resources')";
 
 const SHORTEN_HEARTBEATS: &str = "UPDATE host SET live_until = :until WHERE live_until > :latest";
@@ -111,7 +109,7 @@ impl Watchdog<'_> {
 
     /// Renews the heartbeats and shard leases that were written while the clock was ahead, so that they expire after
     /// `lease`. Their holders may be alive, so they are not ended at once. Also ends the withdrawals that last longer
-    /// than `withdrawal`. A *withdrawal* is a period for which a host that cannot open a shard leaves it to others.
+    /// than `withdrawal`.
     ///
     /// # Errors
     ///

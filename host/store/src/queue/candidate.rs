@@ -5,12 +5,10 @@
 //! and the lease expiry of a processing one. `ready_tenant` is the tenant of a ready row, and otherwise empty.
 //!
 //! The statements repeat `state IN ({claimable})`, which lets the planner use the partial index `work_item_claim`.
-//! Their subquery reads the item's *ordering lane*, the queue of runs that must execute one after another, without
-//! locking it. `lane_ordinal` is the item's position there.
+//! Their subquery reads the item's ordering lane without locking it. `lane_ordinal` is the item's position there.
 //!
-//! A *projection* is an ordering lane that keeps only one active item of a source, and the latest one that has arrived
-//! since. Its items have a `projection_key`, and only the active one has a `projection_active_key`. The statements
-//! check those columns, so that the queued item is never claimed.
+//! The items of a projection have a `projection_key`, and only the active one has a `projection_active_key`. The
+//! statements check those columns, so that the queued item is never claimed.
 
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
@@ -208,13 +206,11 @@ row_struct! {
         pub(crate) seed_key: u32,
         /// The tenant's accounts at providers under which the run began.
         pub(crate) accounts: AccountStamp,
-        /// Whether its generation (the version of its pack) is no longer the active one, and the pack moves unstarted
-        /// runs to that.
+        /// Whether its generation is no longer the active one, and the pack moves unstarted runs to that.
         pub(crate) is_outdated: bool,
         pub(crate) journal_bytes: u64,
         pub(crate) cancellation: Cancellation,
-        /// Whether it is a *mirror*: its Event was also offered to legacy workers, external programs that the pack is
-        /// replacing. The claim must then win the Event first (see `compat`).
+        /// Whether it is a mirror. The claim must then win the Event first (see `compat`).
         pub(crate) is_mirror: bool,
         pub(crate) lanes: LaneIds,
         /// Positive if a later item was appended to its ordering lane. The executor may then run a *streak*: several

@@ -4,7 +4,7 @@
 //! must name, so that a previous owner can no longer change the item.
 //!
 //! A leased item is *processing*, and its `sort_key` is the expiry of its lease. A *scope* is a pack, a work type and a
-//! *generation*, an installed version of the pack. A *queue class* is a priority.
+//! generation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub struct ClaimRequest {
     /// Queue classes to claim.
     pub classes: QueueClasses,
     /// Classes whose ready rows are claimed first. Does not apply to expired leases, and lets no item overtake an
-    /// earlier one of its ordering lane, the queue of runs that must execute one after another.
+    /// earlier one of its ordering lane.
     pub preference: QueueClasses,
     /// Divides ready rows between tenants. Pass the same one to all claims for the same executors.
     pub shares: TenantShares,

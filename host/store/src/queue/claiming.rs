@@ -1,17 +1,16 @@
 //! The claim transaction. A compare-and-swap decides which caller owns a WorkItem.
 //!
 //! A claim reads short ranges of the `work_item_claim` index for each generation, work type and queue class: expired
-//! leases first, then ready rows, in `sort_key` order. The ranges only contain the *heads* of ordering lanes, the items
-//! that no earlier one blocks, so the cost is independent of the number of blocked, delayed and terminal rows.
-//! `fairness` divides the ready rows between tenants.
+//! leases first, then ready rows, in `sort_key` order. The ranges only contain the heads of ordering lanes, so the cost
+//! is independent of the number of blocked, delayed and terminal rows. `fairness` divides the ready rows between
+//! tenants.
 //!
 //! The first round trip locks the candidates, skipping rows that other claims have locked, so that concurrent hosts take
 //! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
 //! tenants add round trips only when there are some.
 //!
-//! An *ordering lane* is a queue of runs that execute one after another, and a *generation* is an installed version of
-//! a pack. `sort_key` is a ready row's position in its lane, which approximates its time of arrival. It is the due time
-//! of a delayed row, and the lease expiry of a processing one. A run that waits for a step becomes claimable when
+//! `sort_key` is a ready row's position in its lane, which approximates its time of arrival. It is the due time of a
+//! delayed row, and the lease expiry of a processing one. A run that waits for a step becomes claimable when
 //! `flows::resume` makes it ready.
 
 use std::time::Duration;
@@ -38,8 +37,7 @@ const DUE_ROWS_MAX: usize = 2 * CLAIM_ROWS_MAX as usize;
 
 /// Leases a row if it is as it was read. The new `epoch` fences the writes of a previous owner.
 ///
-/// The last condition concerns *projections*, ordering lanes that keep one active item of a source and the latest one
-/// that has arrived since. Only the active item, which has a `projection_active_key`, may be leased.
+/// The last condition concerns projections. Only the active item, which has a `projection_active_key`, may be leased.
 pub(crate) const ACQUIRE: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = {processing}, sort_key = :until, lease_token = :lease, epoch = epoch + 1, attempt = attempt + 1,
@@ -241,9 +239,9 @@ pub(crate) async fn acquire(
 impl Candidate {
     /// Converts to a claimed item. The lease expiry uses the caller's clock, read before the request.
     fn into_claimed(self, grant: LeaseGrant) -> ClaimedWorkItem {
-        // An executor may run the next items of the ordering lane (*followers*) under this item's lease. One of them
-        // may be what killed the previous owner, so a reclaimed item runs alone. The followers of an item on an
-        // outdated generation need claims of their own, which may move them.
+        // An executor may run followers under this item's lease. One of them may be what killed the previous owner, so
+        // a reclaimed item runs alone. The followers of an item on an outdated generation need claims of their own,
+        // which may move them.
         let reclaimed = self.state == WorkState::Processing;
         let starts_streak = self.distance_to_tail > Some(0) && !reclaimed && self.crashes == 0 && !self.is_outdated;
         ClaimedWorkItem {

@@ -1,8 +1,7 @@
 //! Compatibility with legacy workers, which claim Events instead of WorkItems. See `docs/design/cutover.md`.
 //!
-//! A *legacy worker* is an existing program that polls a table of events. During a *cutover*, a pack takes its work
-//! over gradually, and each Event must run on only one of the two sides. To *fence* an Event is to mark it as the
-//! pack's, so that legacy workers leave it alone.
+//! During a cutover, a pack takes its work over gradually, and each Event must run on only one of the two sides. To
+//! *fence* an Event is to mark it as the pack's, so that legacy workers leave it alone.
 //!
 //! The status and lease that legacy workers use for an Event are in a row of `legacy_event`, which exists only if the
 //! Event was offered to them. The WorkItem of such an Event is its *mirror*. Other WorkItems never reach this module.

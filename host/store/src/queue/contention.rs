@@ -1,10 +1,9 @@
-//! Keeps a locked ordering lane from delaying the other requests of a transaction. An *ordering lane* is a queue of
-//! runs that execute one after another, and adding or finishing a run locks the lane's row.
+//! Keeps a locked ordering lane from delaying the other requests of a transaction. Adding or finishing a run locks the
+//! row of its ordering lane.
 //!
-//! A *group* is the requests that share one transaction. A group of webhooks or of finished runs touches dozens of
-//! lanes, so almost any two groups overlap. If they waited for each other's locks, the whole cluster would commit one
-//! group at a time. A group therefore skips locked lanes. It *defers* the requests that need them, commits the rest,
-//! and the deferred requests are submitted again.
+//! A group of webhooks or of finished runs touches dozens of lanes, so almost any two groups overlap. If they waited
+//! for each other's locks, the whole cluster would commit one group at a time. A group therefore skips locked lanes. It
+//! *defers* the requests that need them, commits the rest, and the deferred requests are submitted again.
 //!
 //! A child run that ends must lock the row of the parent that waits for it, and is deferred in the same way.
 

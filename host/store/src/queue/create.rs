@@ -1,19 +1,14 @@
 //! Creates runs. Whatever its origin, a run is described by a [`NewRun`] and stored by [`create_runs`].
 //!
-//! This inserts the run's WorkItem and appends it to its *ordering lanes*, the queues of runs with the same source or
-//! route that execute one after another. It is ready if they are empty, and blocked otherwise.
+//! This inserts the run's WorkItem and appends it to its ordering lanes. It is ready if they are empty, and blocked
+//! otherwise.
 //!
 //! [`NewRun::inherit`] decides what a run takes over from whatever has caused it. The rules that apply later read its
 //! stored origin: `postponements` and `rebind`. The end-to-end test `runs::origins` has a cell for each origin and
 //! rule.
 //!
-//! A *successor* is the execution in which a flow continues with an empty journal, and a *replay* is a further
-//! execution of an Event that an operator has asked for. A *chain* is a run with its successors, and the replays of
-//! those that have failed. A *family* is a chain with the children that it has started, and their descendants.
-//!
-//! On a *coalescing* route, only the latest event of a source matters, and it *supersedes* the waiting ones, which end
-//! without executing. A *projection* is the form of this that has a lane of its own for each route and source, with one
-//! active run and at most one queued behind it.
+//! On a coalescing route, only the latest event of a source matters, and it *supersedes* the waiting ones, which end
+//! without executing. A projection has a lane of its own for each route and source.
 
 use std::collections::BTreeMap;
 
@@ -62,8 +57,7 @@ pub(crate) struct NewRun {
     pub(crate) event_id: EventId,
     pub(crate) event_ordinal: i64,
     pub(crate) tenant: TenantName,
-    /// Has the generation (the version of the pack) of whatever has caused the run. The run may move to a newer one
-    /// before it starts (GEN-1).
+    /// Has the generation of whatever has caused the run. The run may move to a newer one before it starts (GEN-1).
     pub(crate) scope: Scope,
     pub(crate) queue_class: QueueClass,
     pub(crate) ordering: EventOrdering,
@@ -76,8 +70,7 @@ pub(crate) struct NewRun {
 /// A [`RunOrigin`], with what the new run derives from.
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
-    /// A webhook. A mirror is the run of an Event that was also offered to legacy workers, external programs that the
-    /// pack is replacing. Its claim must first win the Event (see `compat`).
+    /// A webhook. The claim of a mirror must first win the Event (see `compat`).
     Route {
         is_mirror: bool,
     },

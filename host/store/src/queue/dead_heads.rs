@@ -1,9 +1,8 @@
 //! Takes failed WorkItems out of the ordering lanes that they block, when an operator skips, dismisses or replays
 //! them.
 //!
-//! An *ordering lane* is a queue of runs that execute one after another, and its *head* is the first. Under the
-//! failed-head policy `block`, a head that has failed for good (is `dead`) keeps its place, and the runs behind it
-//! wait.
+//! Under the failed-head policy `block`, a head that has failed for good (is `dead`) keeps its place, and the runs
+//! behind it wait.
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lane::LaneIds;

@@ -1,7 +1,6 @@
 //! Draining: moves a generation's unfinished WorkItems and pending actions to another generation, or marks them dead.
 //!
-//! `supervisor::drain` calls this when an operator wants to retire a *generation*, an installed version of a pack. An
-//! *action* is the message that stands for a timer, and becomes a run when it is due.
+//! `supervisor::drain` calls this when an operator wants to retire a generation.
 //!
 //! Invariants:
 //! - Rows with a valid lease are skipped and finish on their current generation. Rows with an expired lease are
@@ -12,8 +11,7 @@
 //! - Nothing here looks at a run's steps. `moves` is for runs that the caller has checked against the new code.
 //! - Each transaction and each call processes a bounded number of rows.
 //!
-//! Lock order: WorkItem, lane, shard, message. A *lane* here is an ordering lane, a queue of runs that execute one
-//! after another, and a *shard* is a partition of the messages.
+//! Lock order: WorkItem, lane, shard, message. Here, a lane is an [ordering lane](forebay_core::model::lane).
 
 use forebay_api::DrainOutcome;
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -157,8 +155,8 @@ async fn apply(
     match target {
         DrainTarget::Generation(to) => move_to(tx, &rows, to),
         DrainTarget::DeadLetter => {
-            // A *mirror* is a run whose Event an external legacy worker can also claim. It may be failed only if the
-            // pack can take that Event, so that the two sides never both record an outcome. The others stay.
+            // A mirror may be failed only if the pack can take its Event, so that the two sides never both record an
+            // outcome. The others stay.
             let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.run.ordinal, row.epoch)).collect();
             let verdicts = ownership::take(tx, mirrors, now).await?;
             rows.retain(|row| verdicts.grants(row.run.ordinal));

@@ -2,13 +2,13 @@
 //! transaction that stores a group of webhooks.
 //!
 //! An exact duplicate is only counted. A *variant* has the same key but another body or event type, and its content is
-//! stored once, under a *fingerprint* (a digest of that content), so that operators can inspect it.
+//! stored once, under a digest of that content, so that operators can inspect it.
 //!
 //! Events are immutable, so their duplicates are counted in a separate table. A webhook with a new key never
 //! touches it.
 //!
-//! Rows refer to an Event by its *ordinal*, its integer primary key. A large body is stored in several rows, called
-//! *parts*. Part 0 always exists, and has the count.
+//! Rows refer to an Event by its ordinal. A large body is stored in several rows, called *parts*. Part 0 always exists,
+//! and has the count.
 
 use std::collections::{BTreeMap, HashMap};
 

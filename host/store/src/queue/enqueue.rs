@@ -3,8 +3,7 @@
 //! Everything that creates an Event is described as a [`Webhook`]: also a schedule's tick, the start of a flow, a child
 //! run and a signal. One request has a *receipt*, the row with its headers, and one or more Events.
 //!
-//! A *source* is the object that an event is about, and a *lane* is a queue of runs that execute one after another. A
-//! *signal* starts no flow, but ends the wait of a run. A tenant's *quota* limits the rows and bytes that it stores.
+//! A tenant's *quota* limits the rows and bytes that it stores.
 
 use bytes::Bytes;
 use forebay_core::model::account::{AccountStamp, Owner};
@@ -36,7 +35,7 @@ pub struct Webhook {
     pub tenant: TenantName,
     /// Pack that defines the route.
     pub pack: PackName,
-    /// The generation (installed version of the pack) whose rules were applied.
+    /// The generation whose rules were applied.
     pub generation: GenerationNumber,
     /// Route on which the request was received.
     pub route: RouteName,
@@ -63,8 +62,7 @@ pub struct Webhook {
     pub events: Vec<NewEvent>,
 }
 
-/// What the events of a [`Webhook`] are. Only those of a provider are offered to legacy workers, the external programs
-/// that a pack may be replacing.
+/// What the events of a [`Webhook`] are. Only those of a provider are offered to legacy workers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WebhookKind {
     /// A provider's events, which the pack's flow handles.
@@ -144,7 +142,7 @@ pub enum EnqueueOutcome {
 pub struct EnqueueCounts {
     /// Exact duplicates.
     pub duplicates: u32,
-    /// Duplicates that were kept as *variants*: they differ from the Event, and are stored but not executed.
+    /// Duplicates that were kept as variants.
     pub variants: u32,
     /// New Events with each of [`Anomaly::ALL`].
     pub anomalies: [u32; Anomaly::ALL.len()],
@@ -199,8 +197,7 @@ pub(crate) struct EncodedWebhook {
     pub(super) bodies: Vec<EncodedBody>,
     /// Whether it is a consequence of work that was already accepted, so that no quota refuses it (QUO-3).
     pub(super) is_accepted: bool,
-    /// The run that has created it, if it is a child, a signal or a *successor*, the execution in which a flow
-    /// continues with an empty journal.
+    /// The run that has created it, if it is a child, a signal or a successor.
     pub(super) sender: Option<WorkItemId>,
     /// The stamp that it inherits from the sender.
     pub(super) accounts: Option<AccountStamp>,

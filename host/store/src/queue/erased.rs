@@ -5,8 +5,8 @@
 //! retention period of Events. The period counts from the erasure, because a pending message or a failed run may have
 //! kept the Event beyond its own.
 //!
-//! Deduplication compares an event's dedup key, the digest of its payload, and its *source key*, which names the object
-//! that it is about. The hashes are keyed with a secret, so that the database alone cannot confirm a guess of these.
+//! Deduplication compares an event's dedup key, the digest of its payload, and its source key. The hashes are keyed
+//! with a secret, so that the database alone cannot confirm a guess of these.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Loads Events with their bodies.
 //!
-//! Executors read the Events of claimed WorkItems here. So does a run that receives a *signal*, an Event that ends its
-//! wait. A large body is stored in several rows. The first comes with the Event, and the others take a further query.
+//! Executors read the Events of claimed WorkItems here. So does a run that receives a signal. A large body is stored in
+//! several rows. The first comes with the Event, and the others take a further query.
 
 use std::collections::HashMap;
 

@@ -3,9 +3,9 @@
 //! The claim index sorts each range of ready rows by tenant, so a plain `LIMIT` would always favour the first tenants.
 //! Instead, a deficit round robin (DRR) picks the tenant of each row, separately for each [`Tier`] of queue classes.
 //!
-//! A *range* is the part of the index for one version of a pack, work type and queue class (priority). There are two
-//! tiers: the classes that the claim prefers, and the others. The DRR lasts from claim to claim in the scheduler's
-//! `TenantShares`. It picks only among tenants with a *backlog*, the number of ready rows that claims have reported.
+//! A *range* is the part of the index for one version of a pack, work type and queue class. There are two tiers: the
+//! classes that the claim prefers, and the others. The DRR lasts from claim to claim in the scheduler's `TenantShares`.
+//! It picks only among tenants with a *backlog*, the number of ready rows that claims have reported.
 //!
 //! A claim has already read the first page of every range. If each range fits in its page or has a single tenant, the
 //! pages show every tenant with ready rows, and nothing else is read. Otherwise the claim

@@ -1,18 +1,14 @@
 //! Finalization: records execution results, advances lanes and collects emitted messages in one transaction.
 //!
 //! A [`Finish`] ends an execution, but not always its run: a run that awaits a step finishes with
-//! [`Disposition::Wait`]. Each new request is then emitted as a message, or *admitted* as a *direct attempt*: the
-//! commit records in its step that it is being sent, and the caller sends it without a message (see `flows::direct`).
-//! The caller is `executor::finish`.
+//! [`Disposition::Wait`]. Each new request is then emitted as a message, or admitted as a direct attempt, which the
+//! caller sends (see `flows::direct`). The caller is `executor::finish`.
 //!
-//! Requests are partitioned into *shards*, each of which one host leases. Only that host may admit an attempt or record
-//! its outcome, so a finish that does either must check the lease of the shard as well as that of the run.
+//! Only a shard's owner may admit an attempt or record its outcome, so a finish that does either must check the lease
+//! of the shard as well as that of the run.
 //!
-//! An *ordering lane* is a queue of runs that execute one after another. When its *head* ends, the next item becomes
-//! ready. A *follower* is an item that was executed right after the head, without a claim. A *resident* run has kept
-//! its guest in memory while waiting, and went on without a claim when its responses arrived: its finish is a
-//! [`Continuation`]. A *group* is the finishes that share a transaction. `item_update` computes the new row of each
-//! item.
+//! When the head of an ordering lane ends, the next item becomes ready. A resident run goes on without a claim when its
+//! responses arrive: its finish is a [`Continuation`]. `item_update` computes the new row of each item.
 //!
 //! Invariant: only the lease holder can change a row. State, token and epoch are checked in memory and again in the
 //! update's predicate. A follower has no lease of its own. It is only changed together with its leased head, once the
@@ -122,8 +118,7 @@ row_struct! {
         awaited_by: Option<WorkItemId>,
         /// Whether later ticks of its schedule have passed it, or its predecessor, while a step was held (HLD-5).
         is_overtaken: bool,
-        /// Whether the item is in a *projection*: an ordering lane that keeps only one active item of a source and the
-        /// latest one that has arrived since, besides an operator's replays.
+        /// Whether the item is in a projection.
         is_projected: bool,
     }
 }
@@ -401,8 +396,8 @@ impl Plan<'_> {
         let id = finish.work_item_id;
         let row = self.rows.get(&id)?;
         // The continuation stands in for a claim, and is refused where the run has moved on without it: another host
-        // has claimed it, or an operator has moved it to another generation (version of its pack). It is also refused
-        // if a claim would make the run wait, for example because its tenant is disabled or far over its quota.
+        // has claimed it, or an operator has moved it to another generation. It is also refused if a claim would make
+        // the run wait, for example because its tenant is disabled or far over its quota.
         let is_current = matches!(row.state, WorkState::Waiting | WorkState::Ready)
             && (row.epoch, row.scope.generation) == (finish.epoch, *generation)
             && !tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin)

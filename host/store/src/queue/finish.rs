@@ -1,14 +1,12 @@
 //! The request and result types of `Leases::finish`, with which an executor reports the result of executing a claimed
 //! WorkItem. The transaction is in `finalize`.
 //!
-//! An event's *source* is the object that it is about, such as one order. A flow can keep state and timers for it. The
-//! *lanes* here are ordering lanes: queues of runs that execute one after another, such as those of one source. A
-//! *suspension* is an execution that ends because the flow awaits steps, and a *resident* run is a suspended one whose
-//! guest (the flow's code in the sandbox) is still in memory.
+//! A flow can keep state and timers for its event's source. The lanes here are [ordering
+//! lanes](forebay_core::model::lane). A *suspension* is an execution that ends because the flow awaits steps.
 //!
-//! A step that is a request normally becomes a queued *message*. If the destination has room, it is instead attempted
-//! *directly*: it is sent right after the commit, and its step's row is the only record. Messages are partitioned into
-//! *shards*, and only the host that has the lease on a shard may start and record the attempts that belong to it.
+//! A step that is a request normally becomes a queued message. If the destination has room, it is instead attempted
+//! *directly*: it is sent right after the commit, and its step's row is the only record. Only the host that has the
+//! lease on a shard may start and record the attempts that belong to it.
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::tags::Tags;
@@ -46,12 +44,10 @@ pub struct Finish {
     /// applied as if it had been claimed, provided that all before it are done and it is next in its lanes. Otherwise
     /// it and the rest are discarded, and stay queued.
     pub followers: Vec<(WorkItemId, Disposition)>,
-    /// Lease for claiming the source's latest waiting item in the same transaction. It applies on a *coalescing* route,
-    /// where only the latest event of a source matters.
+    /// Lease for claiming the source's latest waiting item in the same transaction. It applies on a coalescing route.
     pub successor: Option<SuccessorLease>,
     /// The new steps of a suspension for which capacity to send has been reserved, with the leases of their shards. If
-    /// that lease is still valid, the commit *admits* the step: it records that a direct attempt is starting (Publish
-    /// Admission). Otherwise the step becomes a message.
+    /// that lease is still valid, the commit admits the step as a direct attempt. Otherwise the step becomes a message.
     pub admissions: Vec<(MessageId, ShardLease)>,
     /// For how long the commit may wait for further requests to share it.
     pub delay_max: Duration,
@@ -71,8 +67,8 @@ pub enum FinishAuthority {
 /// The responses with which a resident run went on, and which its [`Finish`] records (STP-10).
 ///
 /// Such a run has no lease, which saves the commits that would wake and claim it. The finish applies only if the
-/// WorkItem is waiting or ready, has been neither claimed nor moved to another generation (version of its pack) since
-/// it suspended, and all of the outcomes apply.
+/// WorkItem is waiting or ready, has been neither claimed nor moved to another generation since it suspended, and all
+/// of the outcomes apply.
 #[derive(Debug, Clone)]
 pub struct Continuation {
     /// The generation of the run's instance.

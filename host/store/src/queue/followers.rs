@@ -1,6 +1,6 @@
 //! Reads the *followers* of claimed items: the blocked items behind them in their ordering lanes, which the same
-//! executor may run next (CLM-11). An *ordering lane* is a queue of runs that execute one after another, and its *head*
-//! is the first. A head and its followers form a *streak*, which `executor::streak` finishes in one commit.
+//! executor may run next (CLM-11). A head and its followers form a *streak*, which `executor::streak` finishes in one
+//! commit.
 //!
 //! Followers are not leased. They stay blocked behind the head, whose lease keeps everyone else away from them. This
 //! read is only a prediction, and `finalize` checks under the lane locks that each follower really is next.
@@ -70,7 +70,7 @@ row_struct! {
         lanes: LaneIds,
         /// Whether it can be part of a streak. These cannot:
         /// - An item that `coalesces`, because a later event of its source may replace it.
-        /// - A *mirror*, whose Event an external legacy worker can claim too. Only a claim decides which side runs it.
+        /// - A mirror. Only a claim decides which side runs it.
         /// - An item that already has steps, because a follower is executed without loading a journal.
         is_eligible: bool,
         /// `None` if its Event is missing.

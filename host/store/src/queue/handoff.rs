@@ -1,11 +1,9 @@
 //! Handoff for coalescing routes. The transaction that finishes a WorkItem also claims the source's latest waiting item
 //! for the same caller, and supersedes the items in between.
 //!
-//! On a *coalescing* route, only the latest event of a source matters. The earlier ones that are still waiting in the
-//! source's ordering lane are *superseded*: marked as done without being executed. `finalize` calls
-//! [`supersede`](fn@supersede) and then [`claim`]. An *ordering lane* is a queue of runs that execute one after
-//! another, and its *head* is the first. The *successor* here is the item that runs next, and a *generation* is a
-//! pack's version.
+//! On a coalescing route, the earlier events that are still waiting in the source's ordering lane are superseded:
+//! marked as done without being executed. `finalize` calls [`supersede`](fn@supersede) and then [`claim`]. The
+//! *successor* here is the item that runs next.
 //!
 //! Invariants:
 //! - Finishing, superseding and claiming are atomic. If the successor cannot be claimed, the finish is rolled back.

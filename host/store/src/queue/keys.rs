@@ -1,5 +1,5 @@
 //! Deduplicates the events of webhooks for `materialize`. It finds the *owner* of each dedup key, which is the Event
-//! that was first stored with it, and inserts the Events whose keys are free. An *arrival* is one incoming event.
+//! that was first stored with it, and inserts the Events whose keys are free.
 //!
 //! | the event's key | result |
 //! |---|---|
@@ -9,8 +9,8 @@
 //! | exists with another payload or source, under [`ReusedKey::Refuse`] | a conflict |
 //! | exists with another pack, payload or source | the same rules, with a key derived from the content |
 //!
-//! A *source* is the object that an event is about. A *variant* is stored for operators to inspect, but is not run. The
-//! derived key makes the arrival a new Event, while its own retries are still recognized as duplicates.
+//! A *variant* is stored for operators to inspect, but is not run. The derived key makes the arrival a new Event, while
+//! its own retries are still recognized as duplicates.
 //!
 //! An Event that has been *erased*, to remove a person's data, goes on owning its key, so that a retry cannot bring the
 //! data back. Only a *tombstone* of it remains, with hashes that are keyed by a secret of the host (see `erased`).
@@ -239,7 +239,7 @@ impl Owner {
     }
 
     /// Returns `true` if the arrival is a duplicate of this Event (MAT-4). Source keys are only comparable if the same
-    /// generation (version of the pack) derived both, because another may have other rules for them.
+    /// generation derived both, because another may have other rules for them.
     fn matches(&self, webhook: &Webhook, event: &NewEvent) -> bool {
         let has_same_source = self.generation != webhook.generation || self.has_source_of(event);
         self.pack == webhook.pack

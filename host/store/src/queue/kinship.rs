@@ -1,10 +1,8 @@
 //! How a run is related to other runs, and what a new child, successor or replay derives from an existing one. `create`
 //! stores the result with the new run.
 //!
-//! A flow can continue with an empty journal as a *successor*. A *chain* is a run with its successors, and an
-//! operator's replays of those that have failed. It has the ID of its first run. A *family* is a chain with all its
-//! descendants. A run's *ancestry* lists the chains above it, for cancellation, and its *lineage* has what the limits
-//! on starting children need.
+//! A chain has the ID of its first run. A run's *ancestry* lists the chains above it, for cancellation, and its
+//! *lineage* has what the limits on starting children need.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -43,8 +41,8 @@ row_struct! {
         /// does to clean up, and that must survive its cancellation. Cancelling one of those ancestors reaches this run
         /// only if it is forced.
         pub(crate) shielded_depth: u32,
-        /// The runs with which it shares blobs, unless these are the runs and descendants of its own Event. A *blob* is
-        /// a response body in the object store. The group is named by the ID of an Event.
+        /// The runs with which it shares blobs, unless these are the runs and descendants of its own Event. The group
+        /// is named by the ID of an Event.
         pub(crate) blob_group_id: Option<EventId>,
     }
 }

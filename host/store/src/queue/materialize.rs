@@ -1,9 +1,8 @@
 //! Materialization: stores the receipt, Events, lanes and WorkItems of a webhook in one transaction.
 //!
-//! The writer calls this for the webhooks that share a commit, and `flows::runs` for children and signals. A *receipt*
-//! is the row of the request, with its headers. The *lanes* are ordering lanes, the queues of runs that execute one
-//! after another. An *arrival* is one incoming event, and its *owner* is the Event that has its dedup key, whether that
-//! is new or not.
+//! The writer calls this for the webhooks that share a commit, and `flows::runs` for children and signals. The lanes
+//! here are [ordering lanes](forebay_core::model::lane). An *arrival* is one incoming event, and its *owner* is the
+//! Event that has its dedup key, whether that is new or not.
 //!
 //! A group of webhooks takes three round trips:
 //!
@@ -13,9 +12,8 @@
 //!
 //! If an existing Event has no WorkItem, the next webhook with its key creates one.
 //!
-//! During a *cutover*, a pack takes over from *legacy workers*, external programs that poll a table of Events. The
-//! pack's *mode* then says whether a new Event is *offered* to them (copied into that table), gets a WorkItem, or both.
-//! Outside a cutover it only gets a WorkItem.
+//! During a cutover, a pack takes over from legacy workers. The pack's *mode* then says whether a new Event is
+//! *offered* to them (copied into their table), gets a WorkItem, or both. Outside a cutover it only gets a WorkItem.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -59,7 +57,7 @@ struct Plan<'a> {
     duplicates: Duplicates,
     offers: Offers,
     work_items: Vec<NewRun>,
-    /// The inserts of the WorkItems of signals. A *signal* is an event that starts no flow, but ends the wait of one.
+    /// The inserts of the WorkItems of signals.
     signals: Vec<Query>,
 }
 
@@ -171,7 +169,7 @@ pub(crate) async fn apply(
     Ok(results)
 }
 
-/// Checks that the tenant and the generation (the installed version of the pack) can take a webhook.
+/// Checks that the tenant and the generation can take a webhook.
 fn authorize(tx: &Transaction<'_>, owners: &Owners, encoded: &EncodedWebhook) -> Result<(), StoreError> {
     let Webhook { tenant, pack, generation, .. } = &encoded.webhook;
     tx.authority.check(tenant, pack, *generation)?;

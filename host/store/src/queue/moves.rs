@@ -1,9 +1,7 @@
 //! Moves a run that has started to another generation of its pack (GEN-3). `supervisor::drain` first checks that the
 //! new code matches the run's journal. The move then applies only if the run is still as it was checked.
 //!
-//! A *generation* is an installed version of a pack, and a *drain* is an operator's request to move all runs off one.
-//! The *journal* records the steps that a run has carried out. A run's *epoch* is a counter that each claim increments,
-//! and a result is stored only under the present one.
+//! Each claim increments a run's epoch, and a result is stored only under the present one.
 //!
 //! A busy run keeps changing, so the drain *pauses* it first: the run is delayed, and its epoch is incremented. As with
 //! a cancellation, the new epoch makes the store refuse the result of the current execution, which has had no effect
@@ -112,9 +110,8 @@ impl Work<'_> {
         self.store.write_rows("move_run", 1, move |tx| Box::pin(move_run(tx, request))).await
     }
 
-    /// Keeps the last run of the chain of `id` from storing steps for a while. Returns that run, or `None` if it has ended
-    /// or is not on `generation`. A flow can continue with an empty journal in a new WorkItem, its *successor*, and a
-    /// *chain* is such a sequence of WorkItems.
+    /// Keeps the last run of the chain of `id` from storing steps for a while. Returns that run, or `None` if it has
+    /// ended or is not on `generation`.
     ///
     /// # Errors
     ///
@@ -156,8 +153,8 @@ async fn move_run(tx: &mut Transaction<'_>, request: RunMove) -> Result<MoveOutc
         if !(Truncation { id, tenant: &row.tenant, keep, allows_repeats, now }).apply(tx).await? {
             return Ok(MoveOutcome::Busy);
         }
-        // A removed wait gives back the signal (an event that ends a wait) that it had received. Delivering that again
-        // may have woken the run, so the row is read again.
+        // A removed wait gives back the signal that it had received. Delivering that again may have woken the run, so
+        // the row is read again.
         row = UnfinishedRun::lock(tx, vec![row.run.ordinal]).await?.pop().unwrap_or(row);
     }
     // After a truncation, the run must be executed again from the shorter journal. A pause has served its purpose.

@@ -1,7 +1,5 @@
 //! The layout of a WorkItem's *ordinal*, which is its integer primary key.
 //!
-//! An Event is a stored input, such as a webhook, and a WorkItem is the queue row of one execution for it.
-//!
 //! The ordinal of an Event's first WorkItem is computed from the Event's own, so either row can be found from the other
 //! without an index. Later runs of the Event, which are an operator's replays and timers, have negative ordinals.
 
@@ -20,8 +18,7 @@ pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
     event * WORK_TYPES_PER_EVENT + work_type.code()
 }
 
-/// Returns `true` if the ordinal belongs to a replay or an action's WorkItem. An *action* is a message that a pack has
-/// addressed to itself, such as a timer.
+/// Returns `true` if the ordinal belongs to a replay or an action's WorkItem.
 pub(crate) fn is_replay(ordinal: i64) -> bool {
     ordinal < 0
 }

@@ -1,8 +1,7 @@
 //! Parked events: those that arrived on the route of an app when no tenant could take them (APP-17 to APP-20).
 //!
-//! An *app* is the definition of how tenants connect to one provider, and all of them share its webhook route. An event
-//! there names an *account* at the provider, which may not be connected to a tenant yet. Intake parks such an event
-//! here. The *hand-over* later turns it into an ordinary Event of the tenant.
+//! Intake parks an event here if no tenant can take it yet. The *hand-over* later turns it into an ordinary Event of
+//! the tenant.
 //!
 //! An event is also parked if its account has a tenant that cannot take it now, for example because that is disabled or
 //! over its quota. The column `tenant` is empty if the account was unknown. Only those events expire.

@@ -52,9 +52,9 @@ const LOCK: &str =
 
 const DELETE: &str = "DELETE FROM work_hold WHERE tenant = :tenant AND pack = :pack AND origin = :origin";
 
-/// Selects postponed items. The claim index is ordered by generation (version of the pack) before the due time, so the
-/// subquery takes the generations with delayed items from the table of counts. The conditions on work type, class and
-/// `ready_tenant` exclude nothing of ours, and let the index be used up to `sort_key`.
+/// Selects postponed items. The claim index is ordered by generation before the due time, so the subquery takes the
+/// generations with delayed items from the table of counts. The conditions on work type, class and `ready_tenant`
+/// exclude nothing of ours, and let the index be used up to `sort_key`.
 ///
 /// One statement reads one snapshot, so it cannot miss items that are being moved to another generation.
 const HELD: &str = "

@@ -10,10 +10,9 @@
 //!                               └── a later item arrives ──> superseded (done, ignored)
 //! ```
 //!
-//! A *source* is the object that an event is about. Each projection has a dedicated ordering lane, which is a queue of
-//! runs that execute one after another. As with other lanes, its row serializes enqueue and finish, and a periodic
-//! check (`sweep`) repairs a successor that was not activated. A queued item never blocks other projections. This
-//! module handles supersession, and `promotion` activates the successor.
+//! Each projection has a dedicated ordering lane. As with other lanes, its row serializes enqueue and finish, and a
+//! periodic check (`sweep`) repairs a successor that was not activated. A queued item never blocks other projections.
+//! This module handles supersession, and `promotion` activates the successor.
 //!
 //! Invariants:
 //! - `projection_key` marks a row as a generation and never changes. `projection_active_key` is set when the row

@@ -1,7 +1,6 @@
-//! Advances ordering lanes when their first item, the *head*, leaves. An *ordering lane* is a queue of runs that
-//! execute one after another. Whatever ends a run calls this: a finish, a cancellation, or an operator's drain of a
-//! pack's old version. One round trip locks the lanes and reads the items that are next, the *successors*. The lanes
-//! then advance in memory, any number of times, and are written once.
+//! Advances ordering lanes when their head leaves. Whatever ends a run calls this: a finish, a cancellation, or an
+//! operator's drain of a pack's old version. One round trip locks the lanes and reads the items that are next, the
+//! *successors*. The lanes then advance in memory, any number of times, and are written once.
 //!
 //! An item can be in a route's lane and a source's lane. It has a *blocker* for each of them that it does not head, and
 //! is *promoted* to ready when it has none left. Waking a suspended run is in `flows::resume`.

@@ -1,8 +1,8 @@
 //! Stores the reads of a successful run, so that it can be re-executed with the same inputs. They are in a separate
 //! table because most runs read nothing.
 //!
-//! The *reads* are the lookups that a pack asks the host to make before its flow runs. `finalize` stores their keys and
-//! results as one encoded blob, or only their size if they are too large to keep.
+//! `finalize` stores the keys and results of a run's reads as one encoded blob, or only their size if they are too
+//! large to keep.
 
 use bytes::Bytes;
 use forebay_core::model::names::ReaderName;

@@ -1,7 +1,7 @@
 //! Gives the active generation to runs that have not started, if that is safe (GEN-1, GEN-2).
 //!
-//! A *generation* is an installed version of a pack, and a run is *outdated* if its own is no longer the active one.
-//! [`Rule`] decides whether such a run moves, and [`StayReason`] lists why it may not.
+//! A run is *outdated* if its generation is no longer the active one. [`Rule`] decides whether such a run moves, and
+//! [`StayReason`] lists why it may not.
 //!
 //! The claim of an outdated run moves it instead of leasing it. That covers every origin, and needs no agreement between
 //! hosts, because it reads the active generation from the database. An activation also goes through the runs and timers that
@@ -76,9 +76,8 @@ impl Rule {
         if row.run.kinship.parent_id.is_some() {
             return Err(StayReason::Child);
         }
-        // A flow can continue with an empty journal in a new run, and such runs form a *chain*. The age of the chain's
-        // first run counts too, because a rewind may have lost any number of the later ones, which are then created
-        // again. IDs contain the time of their creation.
+        // The age of the chain's first run counts too, because a rewind may have lost any number of the later ones,
+        // which are then created again. IDs contain the time of their creation.
         self.for_event(row.route.as_ref(), row.run.event_id.time().min(row.run.chain().time()))
     }
 

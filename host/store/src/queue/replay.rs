@@ -4,11 +4,11 @@
 //! The child of a failed parent takes over its journal, so that completed steps are not repeated. Unless the request
 //! allows repeats, a replay is refused if the journal no longer describes the world: if it would repeat a write, or the
 //! run has undone its writes (`writes`), or later runs of its source have gone ahead (`overtaking`). None of this
-//! concerns a *journal replay*, in which the executor restores a guest from its journal (see `wasm::run`).
+//! concerns a journal replay (see `wasm::run`).
 //!
-//! The *journal* is the record of a run's steps, and a *write* is a step that has changed something outside the run. A
-//! *generation* is an installed version of the pack. *Lanes* are ordering lanes, the queues of runs that execute one
-//! after another. A failed (`dead`) run may stay at the head of its lanes and block them, and is then a *dead head*.
+//! A *write* is a step that has changed something outside the run. The lanes here are [ordering
+//! lanes](forebay_core::model::lane). A failed (`dead`) run may stay at the head of its lanes and block them, and is
+//! then a *dead head*.
 //!
 //! Invariants:
 //! - The parent's `replayed_at` is set by compare-and-swap in the transaction that inserts the child, so a repeated
@@ -73,8 +73,8 @@ pub enum ReplayOutcome {
     Overtaken(Option<WorkItemId>),
     /// Retention has deleted the steps that the replay would take over, or that would show what it repeats (RET-7).
     JournalPruned,
-    /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5). A *chain* is the
-    /// WorkItems of one run, and has the ID of the first.
+    /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5). A chain has the ID
+    /// of its first WorkItem.
     Cancelled(WorkItemId),
     /// The work of the connection that owns the WorkItem has ended (APP-26).
     AccountChanged,

@@ -40,8 +40,8 @@ struct State {
     is_search_unfinished: bool,
 }
 
-/// A run's *class* is its priority, and an executor may prefer some classes. A claim takes rows of its preferred
-/// classes before any others (QCL-2), so each of these two tiers is scheduled separately.
+/// A claim takes rows of its preferred queue classes before any others (QCL-2), so each of these two tiers is scheduled
+/// separately.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Tier {
     Preferred,

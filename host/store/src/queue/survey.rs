@@ -4,9 +4,8 @@
 //! that need a newer one at the same time share the query. This host's own commits need none: they wake the schedulers of
 //! the packs that they concern, and their generations count as having work until a later survey says otherwise.
 //!
-//! A *generation* is an installed version of a pack, whose code is loaded when it has work. A *class* is a run's
-//! priority. An *announcement* says that there may be work, but not where, and so causes a survey. It comes from
-//! another host, or from a commit of this one that cannot name its generations.
+//! A generation's code is loaded when it has work. An *announcement* says that there may be work, but not where, and so
+//! causes a survey. It comes from another host, or from a commit of this one that cannot name its generations.
 //!
 //! A survey relies on `work_item_counter`, which has the number of rows in each state. Those counts can be wrong, so it
 //! is only a hint (A11). Schedulers also poll with claims, and the loader reads the rows themselves.

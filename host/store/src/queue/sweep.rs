@@ -1,7 +1,7 @@
 //! The sweep finds and repairs stuck ordering lanes. `supervisor::sweeper` calls it periodically.
 //!
-//! An *ordering lane* is a queue of runs that execute one after another. It is stuck if its first blocked item would
-//! never become ready, because the lane's *head* is gone or the item's count of blockers is wrong.
+//! An ordering lane is stuck if its first blocked item would never become ready, because the lane's head is gone or the
+//! item's count of blockers is wrong.
 //!
 //! An item can be in two lanes, that of its route and that of its source. It has a *blocker* for each of them that it
 //! does not head, and becomes ready when it has none.
@@ -100,8 +100,8 @@ const NEXT_SOURCE_LANE: &str = "SELECT (SELECT {min}(waiting_source) FROM work_i
 /// Selects each lane's first blocked item, the head if it still blocks the lane, and the head of the item's other lane.
 ///
 /// The stored head counts only if it is still in the lane, is not done, and does not come after the blocked item. The
-/// exception to that order is a *successor*, in which a flow continues with an empty journal. It takes over the head of
-/// its predecessor's lanes, although it has a new, later position.
+/// exception to that order is a successor. It takes over the head of its predecessor's lanes, although it has a new,
+/// later position.
 const ROUTE_LANES: &str = "
     SELECT {merge:resolved} lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation,
         first.route_lane_id, first.source_lane_id, head.ordinal AS head, other.head AS other_head

@@ -1,12 +1,11 @@
 //! Lists the unfinished runs and the pending timers of a generation.
 //!
-//! A *generation* is an installed version of a pack. `rebind` and `drain` use these lists to move its work to another.
-//! Every activation of a generation does that, so this reads only indexes of unfinished rows, and never the table's
-//! history.
+//! `rebind` and `drain` use these lists to move a generation's work to another. Every activation of a generation does
+//! that, so this reads only indexes of unfinished rows, and never the table's history.
 //!
 //! No one index has all unfinished runs, so a list is merged from up to four. A run is *blocked* behind an earlier run
-//! of its source or route, *claimable* (ready, delayed or leased), or *waiting* for a step. A run's *ordinal*, or
-//! position, is its primary key, and is negative for replays and the runs of timers.
+//! of its source or route, *claimable* (ready, delayed or leased), or *waiting* for a step. A run's ordinal is negative
+//! for replays and the runs of timers.
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
@@ -64,8 +63,7 @@ const COUNT_RUNS: &str = "
     SELECT coalesce(sum(count), 0) FROM work_item_counter
     WHERE pack = :pack AND generation = :generation AND state < {done}";
 
-/// A timer is stored as a message, called an *action*, that becomes a run when it is due. `open_action` is the
-/// generation of an action that is still pending, and NULL for all other messages.
+/// `open_action` is the generation of an action that is still pending, and NULL for all other messages.
 const COUNT_TIMERS: &str = "SELECT count(*) FROM message WHERE action_pack = :pack AND open_action = :generation";
 
 const TIMERS: &str = "

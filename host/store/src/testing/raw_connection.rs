@@ -66,7 +66,7 @@ impl RawConnection {
 
     /// Blocks all webhooks until [`RawConnection::unlock`] is called.
     ///
-    /// Storing a webhook inserts a *receipt*, the row for its HTTP request, so it must wait for a lock on that table.
+    /// Storing a webhook inserts a receipt, so it must wait for a lock on that table.
     pub async fn block_webhooks(&mut self) {
         let mut connection = self.connection();
         let lock_sql = connection.engine().select(

@@ -1,6 +1,6 @@
 //! Tests of which commits make a store active, on its own host and on others.
 //!
-//! A store is *quiet* when no host has changed the database for a few seconds, and its services then poll less often.
+//! While a store is quiet, its services poll less often.
 
 use super::multi_host::start_host;
 use super::*;

@@ -1,7 +1,7 @@
 //! Tests of rewinds (`docs/design/rewinds.md`).
 //!
-//! A host notices a rewind by its *witness*, the numbers of its own latest commits. The tests simulate the loss by
-//! moving a witness back, which is all that a store can see of it.
+//! A host notices a rewind by its witness. The tests simulate the loss by moving a witness back, which is all that a
+//! store can see of it.
 
 use forebay_api::RewindsUpdate;
 use forebay_core::model::message::NewMessage;

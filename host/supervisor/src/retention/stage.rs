@@ -19,7 +19,7 @@ const LARGE_ROWS_MAX: u32 = 1_024;
 /// A kind of row, with the position that its scan has reached.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Stage {
-    /// Empty ordering lanes, which are the queues of runs that must execute one after another.
+    /// Empty ordering lanes.
     Lanes {
         after: i64,
     },
@@ -34,7 +34,7 @@ pub(super) enum Stage {
     Signatures,
     /// The problems that are counted for reports to the operator.
     Incidents,
-    /// Finished messages, events with their runs, or journals (the recorded steps of runs).
+    /// Finished messages, events with their runs, or journals.
     Rows {
         category: RetentionCategory,
         share: HostShare,
@@ -48,7 +48,7 @@ pub(super) enum Stage {
     Blobs {
         after: Option<BlobId>,
     },
-    /// The counter rows of inactive generations (installed versions of packs), which would slow down claims.
+    /// The counter rows of inactive generations, which would slow down claims.
     Counters,
     /// Generations that nothing refers to.
     Generations,

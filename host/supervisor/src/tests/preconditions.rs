@@ -1,7 +1,6 @@
 //! Tests for stopping and restarting pools as their preconditions change.
 //!
-//! A pool is one pack's claim scheduler, executors and lease renewer on a host. It stops while the schema has a gap, or
-//! during a *coverage gap*, in which Events have no queue row.
+//! A pool stops while the schema has a gap, or during a coverage gap.
 
 use std::sync::atomic::{self, AtomicBool};
 use std::time::Duration;

@@ -72,8 +72,8 @@ pub(super) fn check_fields(form: &FormSpec, given: &BTreeMap<String, String>) ->
     Ok(values)
 }
 
-/// Returns the fields that the application fills in when it creates a *link*, the URL at which the customer gets the
-/// form. They are normalized. The form shows them to the customer, so none may be a secret.
+/// Returns the fields that the application fills in when it creates a link. They are normalized. The form shows them to
+/// the customer, so none may be a secret.
 pub(super) fn check_variables(form: &FormSpec, given: &BTreeMap<String, String>) -> Result<Variables, TenantError> {
     match form.fields.iter().find(|field| field.kind.is_secret() && given.contains_key(&field.name)) {
         Some(field) => Err(invalid(format!("`variables` cannot have `{}`, which is a secret", field.name))),

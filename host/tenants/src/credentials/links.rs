@@ -1,9 +1,9 @@
 //! Links: the single-use URLs at which a customer's browser connects a tenant to a provider.
 //!
 //! The application creates a link through the admin API, and sends its customer there. Opening the link sets a cookie
-//! and redirects to the provider's consent page. The provider redirects back to the *callback* with a code, which the
-//! host exchanges for the *grant* (the customer's tokens). The grant is stored in the tenant's *connection* to an *app*
-//! (an operator's OAuth2 client or form), or in an OAuth2 credential that has a consent page of its own.
+//! and redirects to the provider's consent page. The provider redirects back to the callback with a code, which the
+//! host exchanges for the grant. The grant is stored in the tenant's connection to an app, or in an OAuth2 credential
+//! that has a consent page of its own.
 //!
 //! ```text
 //! create_link ──► Issued ──open_link──► Opened ──take_link──► Trying ──settle_link──► Connected, or removed
@@ -11,8 +11,8 @@
 //!
 //! The link of a form leads straight to its callback, which shows the form. That stays open for a few attempts.
 //!
-//! The unfinished links of a credential are one *resource* (a versioned document in the store), apart from the
-//! credential itself, so any host can continue them and none affects the current grant.
+//! The unfinished links of a credential are one resource, apart from the credential itself, so any host can continue
+//! them and none affects the current grant.
 //!
 //! Packs can have *connect flows*, which run with a newly stored grant and refuse it by failing. A link waits briefly
 //! for them, so that it can tell the customer the result.

@@ -67,9 +67,8 @@ pub(super) enum Grant<'a> {
     /// The client's own secret or key. No user is involved.
     Client,
     RefreshToken(&'a str),
-    /// The ID of an *installation*, which is a customer's copy of an app at a provider such as GitHub. The provider
-    /// issues its tokens in exchange for a JWT that the app has signed. Either the operator has fixed the ID, or a user
-    /// has proved access to it.
+    /// The ID of an installation. The provider issues its tokens in exchange for a JWT that the app has signed. Either
+    /// the operator has fixed the ID, or a user has proved access to it.
     Installation(&'a str),
     /// An authorization code, and all query parameters of the callback that brought it.
     Code {

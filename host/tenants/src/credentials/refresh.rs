@@ -4,13 +4,13 @@
 //! and postpones the request only if no valid token is left. The tokens and the state of their refresh are the
 //! credential's [`Session`], which is stored with it.
 //!
-//! Providers that rotate refresh tokens revoke the whole *grant* (the customer's consent) if one is used twice. A host
-//! therefore first sets the *mark* [`Phase::Refreshing`], by compare-and-swap on the version that it read the token
-//! from. No lock is held during the call, but a slow call renews the mark. If that host dies, another takes over after
-//! it has seen the mark unchanged for [`LEASE`] on its own clock.
+//! Providers that rotate refresh tokens revoke the whole grant if one is used twice. A host therefore first sets the
+//! *mark* [`Phase::Refreshing`], by compare-and-swap on the version that it read the token from. No lock is held during
+//! the call, but a slow call renews the mark. If that host dies, another takes over after it has seen the mark
+//! unchanged for [`LEASE`] on its own clock.
 //!
-//! A credential may be a *connection*: one tenant's grant for an *app*, which an operator has defined for all tenants.
-//! The app is an OAuth2 client, or a *form* into whose fields the customer enters a key or a client of its own.
+//! A credential may be a connection. Its app is an OAuth2 client, or a *form* into whose fields the customer enters a
+//! key or a client of its own.
 //!
 //! Invariants:
 //! - A new access token is used only after its refresh token is durable.

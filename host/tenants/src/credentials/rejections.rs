@@ -136,8 +136,7 @@ impl Credentials {
         env::spawn_on(&self.runtime, "credential rejections", self.tasks.track_future(task));
     }
 
-    /// Notifies the application that a *connection* (a tenant's credential for an operator's app) has no token left,
-    /// unless that has been done. Never waits.
+    /// Notifies the application that a connection has no token left, unless that has been done. Never waits.
     pub(super) fn report_expiry(self: &Arc<Self>, active: &Arc<ActiveCredential>) {
         let document = &active.document;
         // During a *phase*, the connection is being set up or removed, and only the result of that is reported.

@@ -5,10 +5,9 @@
 //! from a connect flow. The account decides which tenant gets an app's webhooks, and the URL where the tokens are sent,
 //! so [`Credentials::reveal`] checks all of them before they are stored.
 //!
-//! An *app* is an operator's OAuth2 client or form, and a *connection* is one tenant's grant for it. The app's
-//! `account` and `api_url` are templates, filled in from the response and from *variables* such as `{shop}`, which are
-//! given when the tenant connects. An API URL is *fixed* if it needs only variables. Otherwise, it must be at one of
-//! the app's `api_hosts`.
+//! An app's `account` and `api_url` are templates, filled in from the response and from *variables* such as `{shop}`,
+//! which are given when the tenant connects. An API URL is *fixed* if it needs only variables. Otherwise, it must be at
+//! one of the app's `api_hosts`.
 
 use forebay_api::OAuth2Spec;
 use forebay_core::model::url::{self, UrlError};

@@ -1,8 +1,7 @@
 //! Validates a submitted credential of any type, without calling its provider.
 //!
-//! This runs before a credential is stored. An *app* (an OAuth2 client or a form through which customers connect) has
-//! templates such as `https://{shop}.example.com`, whose variables or fields each customer supplies later. They are
-//! tried here with example values.
+//! This runs before a credential is stored. An app has templates such as `https://{shop}.example.com`, whose variables
+//! or fields each customer supplies later. They are tried here with example values.
 //!
 //! Invariant: in an app that passes, no variable or field can choose the domain that a secret is sent to.
 
@@ -141,8 +140,8 @@ fn validate_form_urls(form: &FormSpec, subdomains: &Variables) -> Result<(), Ten
     Ok(())
 }
 
-/// Validates the keys that concern *links* (the URLs at which customers connect), and the templates for a customer's
-/// `account` and `api_url`. Returns the client with examples for its variables.
+/// Validates the keys that concern links, and the templates for a customer's `account` and `api_url`. Returns the
+/// client with examples for its variables.
 fn validate_client(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
     for (key, url) in endpoints(&mut client.clone()).chain(client.issuer.clone().as_mut().map(|url| ("issuer", url))) {
         check_fixed(key, url)?;

@@ -1,9 +1,8 @@
 //! The variables of an OAuth2 client, such as `{shop}` in its `token_url`.
 //!
-//! Their values differ per customer. They come with a link (the URL at which the customer gives consent), or with
-//! existing tokens that an operator imports. Those whose names start with [`CALLBACK_PREFIX`] come from the query of
-//! the provider's redirect instead. The values are stored with the tokens, and filled in whenever the credential is
-//! loaded.
+//! Their values differ per customer. They come with a link, or with existing tokens that an operator imports. Those
+//! whose names start with [`CALLBACK_PREFIX`] come from the query of the provider's redirect instead. The values are
+//! stored with the tokens, and filled in whenever the credential is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 

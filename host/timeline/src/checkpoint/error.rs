@@ -1,8 +1,7 @@
 //! Errors from creating and restoring checkpoints.
 //!
-//! A checkpoint is a copy, in an object store, of the RocksDB index of a shard (a partition of the pending messages).
-//! It consists of the index's files and a manifest that lists them. If one is rejected, the shard tries an older one,
-//! or rebuilds its index from SQL.
+//! A checkpoint consists of the index's files and a manifest that lists them. If one is rejected, the shard tries an
+//! older one, or rebuilds its index from SQL.
 
 use std::sync::Arc;
 use std::time::Duration;

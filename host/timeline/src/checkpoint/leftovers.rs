@@ -1,9 +1,7 @@
 //! Finds the checkpoint files that a shard's ordinary cleanup cannot see: interrupted uploads, and the objects of
 //! shards that no longer exist.
 //!
-//! A checkpoint is a copy of the index of a shard (a partition of the pending messages), in a bucket or a local
-//! directory. [`Checkpoints`] calls both functions whenever it creates one. An *epoch* numbers one period of ownership
-//! of a shard, and each epoch's files have their own directory.
+//! [`Checkpoints`] calls both functions whenever it creates a checkpoint. Each epoch's files have their own directory.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Concurrency limits, timeouts and metrics for object store requests.
 //!
-//! The requests upload and restore checkpoints, which are copies of the index of a shard (a partition of the pending
-//! messages). A host that is restoring a shard delivers none of its messages until it has finished.
+//! The requests upload and restore checkpoints. A host that is restoring a shard delivers none of its messages until it
+//! has finished.
 //!
 //! Restores have their own permit pool, so uploads cannot delay shard recovery. A request waits for a permit and holds
 //! it for at most [`REQUEST_TIMEOUT`].

@@ -1,6 +1,4 @@
 //! Checkpoint manifests, which identify a checkpoint and list the name, size and digest of each file.
-//!
-//! A checkpoint is a copy, in an object store, of the RocksDB index of a shard (a partition of the pending messages).
 
 use forebay_store::ShardId;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,6 @@
 //! Direct claims, which let a flow's step be sent at once instead of being queued as a message (STP-10).
 //!
-//! A *step* is a request that a run makes, and a *lane* queues one tenant's messages to one destination. Before a run
-//! stores its new steps, it asks the shard that has their lanes for permits, and the shard answers with
+//! Before a run stores its new steps, it asks the shard that has their lanes for permits, and the shard answers with
 //! [`Claims::claim_direct`]. Like any other claim, a direct one takes a permit of its lane's limit and one of the
 //! host's in-flight limit, but it never enters the shard's index of queued messages. It is made only if its lane could
 //! send a message now, and the step would be the next one to be sent if it were queued. A step that gets no claim is
@@ -60,10 +59,9 @@ impl ClaimTurn<'_, '_> {
 impl Claims {
     /// Claims those of a run's `steps` that their lanes admit now.
     ///
-    /// A run receives a response before the publisher *settles* the claim, which is its report to the shard that
-    /// releases the permits. The `reusable` permits are those of the run's previous steps in that state. A new step may
-    /// take one over, because a lane whose permits all belong to answered steps would otherwise look full to their own
-    /// runs.
+    /// A run receives a response before the publisher settles the claim. The `reusable` permits are those of the run's
+    /// previous steps in that state. A new step may take one over, because a lane whose permits all belong to answered
+    /// steps would otherwise look full to their own runs.
     pub(crate) fn claim_direct(
         &mut self,
         turn: &mut ClaimTurn<'_, '_>,
@@ -105,7 +103,7 @@ impl Claims {
                 continue;
             };
             let claim = NewClaim::Direct(DirectClaim { lane, permit: Some(permit) });
-            // The service gap is how long the lane has waited to be served. The host measures it to check its fairness.
+            // The host measures the service gap to check its fairness.
             let message = ClaimedMessage { service_gap: turn.schedule.record_service(lane, now), ..message };
             turn.pending.push(PendingClaim { message, in_flight_permit, claim });
         }

@@ -1,9 +1,8 @@
 //! Keeps the retry of a step ahead of the steps of younger runs (STP-16).
 //!
-//! A lane queues one tenant's messages to one destination, including the requests (*steps*) of runs. Its queue is
-//! sorted by *rank*: a message's due time, less a head start that grows with the age of its run. Older runs thus finish
-//! first, instead of all runs of a burst advancing together. A lane sends only its first message, so a retry must give
-//! up its head start during its backoff, or it would block the lane. [`RetryRanks`] remembers the former rank, and
+//! A lane's queue is sorted by rank, which gives the steps of older runs a head start. Older runs thus finish first,
+//! instead of all runs of a burst advancing together. A lane sends only its first message, so a retry must give up its
+//! head start during its backoff, or it would block the lane. [`RetryRanks`] remembers the former rank, and
 //! [`Claims::restore_ranks`] gives it back once the retry is due.
 //!
 //! The remembered rank is only a hint in memory. Without it, the retry is sent in the order of its due time. Restoring

@@ -1,9 +1,7 @@
 //! Collects the waits of lanes and the host's load for up to a minute, and summarizes them in service windows.
 //!
-//! A *lane* queues one tenant's messages to one destination, within a *shard* (a partition of the pending messages). A
-//! *window* is a row with the longest waits of a shard's lanes, the load of the host, and the figures of the tenant
-//! whose lane waited longest. The parent module stores the windows, and compares them with the *envelope*: a configured
-//! load, and the bounds on the waits that apply under it. A longer wait is a *breach*.
+//! A *window* is a row with the longest waits of a shard's lanes, the load of the host, and the figures of the tenant
+//! whose lane waited longest. The parent module stores the windows, and compares them with the envelope.
 //!
 //! A shard gets separate windows for the tenants whose load is within the envelope and for those beyond it. Each
 //! ordering key has its own lane, so a tenant with thousands of keys waits long by its own doing. In a single window,
@@ -38,7 +36,7 @@ pub(super) struct Period {
     weights_max: u64,
     /// How many of the finished requests were made by flows, rather than for ordinary messages.
     steps: u64,
-    /// The monotonic times of the first and the last Publish Admission, which is the commit that starts an attempt.
+    /// The monotonic times of the first and the last Publish Admission.
     admitted_between: Option<(Duration, Duration)>,
 }
 

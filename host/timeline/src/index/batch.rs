@@ -1,14 +1,12 @@
 //! Every change to a shard's index, as part of an [`IndexBatch`] that RocksDB writes atomically.
 //!
-//! The index is the local database in which the owner of a shard (a partition of the pending messages) queues them in
-//! *lanes*. It follows SQL through the *feed*, the shard's stream of changed message rows. A message has an *entry*,
-//! and also a *claim* while the publisher has it. One that is too close to its expiry to be sent is *expiring*: it is
-//! in no queue, and keeps its entry only so that it can be recorded as expired.
+//! The index follows SQL through the feed. A message has an *entry*, and also a claim while the publisher has it. One
+//! that is too close to its expiry to be sent is *expiring*: it is in no queue, and keeps its entry only so that it can
+//! be recorded as expired.
 //!
 //! A batch also updates the in-memory state of the lanes, and remembers which are *dirty*, so that the caller can
-//! reschedule them before it commits. An *endpoint* is one destination as used by one tenant, and an *epoch* numbers
-//! one period of ownership of the shard. Ordering keys that get no lane of their own share their endpoint's *overflow*
-//! lane, in which a key's messages are called its *members* (see `overflow`).
+//! reschedule them before it commits. Ordering keys that get no lane of their own share their endpoint's overflow lane,
+//! in which a key's messages are called its *members* (see `overflow`).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

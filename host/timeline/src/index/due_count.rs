@@ -1,8 +1,8 @@
 //! Counts the due messages of a lane, for the gauges.
 //!
-//! A lane is a queue of one tenant's messages to one destination. An unordered lane is sorted by *rank*, which is never
-//! later than the time at which a message is eligible, so its count can stop at the first rank in the future. An
-//! ordered lane is sorted by the order of emission, and any of its messages may be due.
+//! An unordered lane is sorted by rank, which is never later than the time at which a message is eligible, so its count
+//! can stop at the first rank in the future. An ordered lane is sorted by the order of emission, and any of its
+//! messages may be due.
 //!
 //! Nothing is written when a message becomes due, so there is no counter. Each lane keeps bounds on the times at which
 //! its messages are eligible, and these usually show that all of them are due, or none. Only a lane that has both kinds

@@ -7,8 +7,7 @@
 //! Lanes are identified by dense numbers, which are recycled. An unused lane is *vacant* if its number can be reused
 //! within its endpoint, and *released* if any endpoint may reuse it.
 //!
-//! A *shard* is a partition of the pending messages, and its *index* is the RocksDB database that holds their queues.
-//! It is changed in atomic *batches*.
+//! The index is changed in atomic *batches*.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;

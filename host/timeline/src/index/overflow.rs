@@ -1,13 +1,12 @@
 //! Keeps the messages of each ordering key in order within an overflow lane, at no cost in memory (LAN-7).
 //!
-//! A *lane* queues one tenant's messages to one destination, and messages with the same *ordering key* must be sent one
-//! at a time, in order. Each lane takes memory, so a shard (a partition of the pending messages) gives each key its own
-//! lane only up to a limit. The further keys of a tenant and destination share one *overflow* lane.
+//! Messages with the same ordering key must be sent one at a time, in order. Each lane takes memory, so a shard gives
+//! each key its own lane only up to a limit. The further keys of a tenant and destination share one *overflow* lane.
 //!
 //! Each key has a queue of *members* on disk. Only its first member is *offered*: it is in the lane's queue, which is
 //! sorted by eligibility like that of an unordered lane. A head that is not due therefore blocks only its own key.
-//! Nothing is offered while the key has a *claim*, which is a message that has been handed to the publisher and has no
-//! outcome yet. The key's KEY record in RocksDB names its first member, and counts them all.
+//! Nothing is offered while the key has a claim. The key's KEY record in RocksDB names its first member, and counts
+//! them all.
 //!
 //! Invariants, which hold whenever a batch has committed:
 //! - A key has a KEY record if and only if it has members.

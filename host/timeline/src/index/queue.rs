@@ -1,8 +1,8 @@
 //! In-memory state of a lane's queue: its length, its start position and a cache of its first entries.
 //!
-//! A lane queues one tenant's messages to one destination, as DUE keys in RocksDB. They are sorted by *rank*: the time
-//! at which a message is eligible, less a head start for the requests of older runs. In a *serial* lane, which sends
-//! strictly in order, all ranks are the lowest possible time, and the order of emission decides.
+//! A lane's messages are DUE keys in RocksDB. They are sorted by *rank*: the time at which a message is eligible, less
+//! a head start for the requests of older runs. In a *serial* lane, which sends strictly in order, all ranks are the
+//! lowest possible time, and the order of emission decides.
 //!
 //! A RocksDB scan costs as much as several claims, mostly for the seek. Scans therefore read ahead, and the next few
 //! claims are served from the cache.
@@ -146,9 +146,9 @@ impl LaneQueue {
 
 /// The positions from which searches for untried messages continue, both inclusive.
 ///
-/// When a destination keeps failing, its oldest messages may be *poison*, which always fails. The scheduler then also
-/// sends messages that have never been attempted, from behind the head. The cursors move outwards past the retries, so
-/// that each of those is skipped only once.
+/// When a destination keeps failing, its oldest messages may be poison. The scheduler then also sends messages that
+/// have never been attempted, from behind the head. The cursors move outwards past the retries, so that each of those
+/// is skipped only once.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Cursors {
     /// When the scheduler began to suspect poison messages in the backlog. Both cursors start here.

@@ -1,6 +1,6 @@
 //! Finds the messages of a lane that have never been attempted (LAN-8).
 //!
-//! A lane queues one tenant's messages to one destination, in RocksDB and in the order in which they become due.
+//! A lane queues its messages in RocksDB, in the order in which they become due.
 //!
 //! After repeated failures, the scheduler *doubts* a destination's backlog: the oldest messages may be poison, which
 //! always fails. It then also sends untried messages from behind the head of the queue (`schedule::doubt`).

@@ -1,11 +1,10 @@
 //! Sums up a shard's lanes for its gauges: what is queued and in flight, and why due messages wait.
 //!
-//! A shard is a partition of the pending messages. An [endpoint](forebay_core::model::destination_lane::EndpointName) has
-//! a lane for each ordering domain, such as an ordering key or the unordered messages.
+//! An [endpoint](forebay_core::model::destination_lane::EndpointName) has a lane for each ordering domain, such as an
+//! ordering key or the unordered messages.
 //!
-//! A shard can have thousands of lanes, and its one thread must keep delivering. The session (the shard's event loop)
-//! therefore calls [`LaneTotals::advance`] with a budget until the totals are complete. A *service gap* is the time for
-//! which a lane that could send has gone without being served.
+//! A shard can have thousands of lanes, and its one thread must keep delivering. The session therefore calls
+//! [`LaneTotals::advance`] with a budget until the totals are complete.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,12 +1,9 @@
 //! Applies changes of destinations, gates and tenants to a running schedule.
 //!
-//! The schedule decides which *lane* of a shard sends next. A lane queues one tenant's messages to one destination, and
-//! a shard is a partition of the pending messages. A *gate* opens, pauses or closes a lane, and an *endpoint* groups
-//! the lanes that share a circuit breaker.
+//! The schedule decides which lane of a shard sends next.
 //!
 //! One change can affect thousands of lanes, so the affected endpoints are first collected in [`PendingChanges`]. The
-//! session (the shard's event loop) then calls [`Schedule::apply_changes`] with a budget, between its other work, until
-//! none is left.
+//! session then calls [`Schedule::apply_changes`] with a budget, between its other work, until none is left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Chooses what to send after repeated failures, so that poison messages, which always fail, do not delay good ones
 //! (LAN-8).
 //!
-//! A *lane* queues one tenant's messages to one destination, and the schedule visits the lanes round robin. A series of
-//! poison messages looks like an outage, and only trying other messages tells the two apart.
+//! The schedule visits the lanes round robin. A series of poison messages looks like an outage, and only trying other
+//! messages tells the two apart.
 //!
 //! An endpoint whose messages keep failing *doubts* its backlog, which is
 //! everything that was due by then. It then gives separate concurrency, or *room*, to three kinds of [`Pick`]: the

@@ -1,9 +1,7 @@
 //! Scheduling state per [endpoint](EndpointName), and the shard's deficit round robin.
 //!
-//! A shard is a partition of the pending messages, and queues each endpoint's messages in one or more *lanes*. A lane
-//! is *active* while it is in the round robin. A *claim* is a message that has been handed to the publisher. When an
-//! endpoint becomes blocked, its claims are *recalled*: those that have not started return to their queues, and lose no
-//! attempt.
+//! When an endpoint becomes blocked, its claims are *recalled*: those that have not started return to their queues, and
+//! lose no attempt.
 //!
 //! Every request needs an in-flight permit from an allocator that all shards of the host share. The endpoints of one
 //! tenant and destination register there as one *stream*, so that more connections get no more permits (APP-30). It

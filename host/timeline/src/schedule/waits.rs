@@ -1,7 +1,6 @@
 //! Measures how long a lane that could send a message has to wait for the scheduler (DRR-3).
 //!
-//! A lane queues one tenant's messages to one destination. The scheduler of its shard (a partition of the pending
-//! messages) serves the lanes round robin, and *claims* a message to hand it to the publisher.
+//! The scheduler of a shard serves its lanes round robin.
 //!
 //! The *discovery delay* lasts until the lane joins the round robin, and a *service gap* from then until its next
 //! claim. Both go to the metrics and to `evidence`, which compares them with the configured bounds.
@@ -10,8 +9,8 @@
 //!   applied and due ──discovery delay──▶ in the round robin ──service gap──▶ claim ──service gap──▶ claim
 //! ```
 //!
-//! A gap really ends at Publish Admission, the durable record that an attempt is starting, so the publisher adds the
-//! time from each claim until then. If a claim is not admitted, its lane's gap goes on.
+//! A gap really ends at Publish Admission, so the publisher adds the time from each claim until then. If a claim is not
+//! admitted, its lane's gap goes on.
 //!
 //! The time until a new message reaches the shard's index is a separate signal, the apply lag. A lane that is blocked
 //! is not ready, and has a reason instead of a wait.

@@ -1,11 +1,8 @@
 //! Answers the watchdog's question why a message that is due in SQL has not been sent.
 //!
-//! The watchdog periodically reads such rows, and sends them to the session (the shard's event loop), which calls
-//! [`verdict`] for each. A message that stays [`Verdict::Unknown`] shows that the shard's index has lost track of it,
-//! and makes the watchdog rebuild the index.
-//!
-//! The *index* is the shard's local copy of its pending messages, queued by lane. A message is *claimed* from when it
-//! leaves its queue to be sent until its outcome is known.
+//! The watchdog periodically reads such rows, and sends them to the session, which calls [`verdict`] for each. A
+//! message that stays [`Verdict::Unknown`] shows that the shard's index has lost track of it, and makes the watchdog
+//! rebuild the index.
 
 use forebay_core::lanes::{BlockReason, Withholding};
 use forebay_core::model::message::{MessageEntry, MessageState};

@@ -2,9 +2,7 @@
 //!
 //! Backpressure limits claims and feed ingestion. It never delays outcomes, control changes or lease renewal.
 //!
-//! A *shard* is a partition of the pending messages. It queues them in a RocksDB *index*, which it fills from the
-//! *feed* of changed message rows, and *claims* them from there to send them. Holding back that new work lets running
-//! attempts finish when a resource is short.
+//! Holding back new work from the feed, and new claims, lets running attempts finish when a resource is short.
 
 use std::time::Duration;
 

@@ -1,10 +1,7 @@
 //! Tracks how far a shard that this host has just acquired is behind SQL.
 //!
-//! A shard is a partition of the pending messages. Its owner keeps a local copy of their queues, the *index*, from
-//! which an event loop (the *session*) claims messages in order to send them.
-//!
 //! The shard's index is restored from disk, from a checkpoint or from nothing, and then *catches up* by applying the
-//! feed, which is the stream of changed message rows. Nothing is claimed until it has reached the end of the feed once.
+//! feed. Nothing is claimed until it has reached the end of the feed once.
 
 use forebay_api::RestoredFrom;
 

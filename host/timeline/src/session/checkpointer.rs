@@ -1,8 +1,7 @@
 //! Schedules a session's checkpoints and handles their results.
 //!
-//! A checkpoint is a copy of the shard's index in the object store, from which the next owner can start. The session
-//! (the shard's event loop) calls [`Checkpointer::turn`] when one is due, requested or finished. The upload itself runs
-//! in a background task.
+//! The session calls [`Checkpointer::turn`] when a checkpoint is due, requested or finished. The upload itself runs in
+//! a background task.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ pub(crate) struct Checkpointer {
     /// Most recent checkpoint that is recorded in SQL. An upload counts only once it is recorded there under the
     /// shard's lease, because the object store cannot refuse a former owner.
     pub(super) newest: Option<CheckpointRow>,
-    /// Number of the next checkpoint within this epoch, which is one period of ownership of the shard.
+    /// Number of the next checkpoint within this epoch.
     next_number: u64,
     /// Monotonic time at which the next periodic checkpoint is due.
     due_at: Duration,

@@ -1,13 +1,11 @@
 //! Claims messages, which takes them from their queues with the permits to send them, and hands them to the publisher.
 //!
-//! The session (the shard's event loop) calls [`Claimer::turn`] when queued messages may be due, and
-//! [`Claimer::claim_steps`] when runs ask to send new steps without queueing them. Claiming backs off while *admission*
-//! fails, which is the publisher's write to the store before each attempt.
+//! The session calls [`Claimer::turn`] when queued messages may be due, and [`Claimer::claim_steps`] when runs ask to
+//! send new steps without queueing them. Claiming backs off while Publish Admission fails.
 //!
-//! A *step* is a request that a flow makes. A *lane* queues one tenant's messages to one destination, and is *active*
-//! while it is in the round robin that chooses the next lane. An *endpoint* groups the lanes of a tenant and
-//! destination. `now` is an interval that contains the true time. Due times are compared with its earlier bound, so
-//! that nothing is sent early, and the publisher gets the later one, so that nothing is sent after its expiry.
+//! A lane is *active* while it is in the round robin that chooses the next lane. `now` is an interval that contains the
+//! true time. Due times are compared with its earlier bound, so that nothing is sent early, and the publisher gets the
+//! later one, so that nothing is sent after its expiry.
 
 use std::time::Duration;
 
@@ -180,7 +178,7 @@ impl<'s> Claimer<'s> {
 
     /// Backs off while the store fails to admit messages.
     ///
-    /// `summary` covers a batch of *settlements*, which are the publisher's reports on what became of claims.
+    /// `summary` covers a batch of settlements.
     pub(super) fn record_settlements(&mut self, summary: &SettlementSummary, monotonic: Duration) {
         if summary.admission_failed {
             self.timer.defer(monotonic + self.admission_backoff.next_delay());

@@ -1,10 +1,9 @@
 //! Follows changes of the destinations and of the gates, which pause or close lanes, while this host owns a shard.
 //!
-//! The session (the shard's event loop) calls [`LiveConfig::turn`] while [`LiveConfig::has_changes`]. Each call updates
-//! a limited number of lanes. Nothing is claimed until the first snapshot of the gates has reached all of them.
+//! The session calls [`LiveConfig::turn`] while [`LiveConfig::has_changes`]. Each call updates a limited number of
+//! lanes. Nothing is claimed until the first snapshot of the gates has reached all of them.
 //!
-//! A *lane* queues one tenant's messages to one destination, and an *endpoint* groups the lanes of a tenant and
-//! destination. Without that first snapshot, a lane that an operator has paused would look open.
+//! Without that first snapshot, a lane that an operator has paused would look open.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
-//! Reasons for the end of a session, which is the event loop that serves a shard while this host owns it.
+//! Reasons for the end of a session.
 //!
-//! A shard is a partition of the pending messages. Its *index* is a local copy of their queues, which the session keeps
-//! up to date from the *feed*, the stream of changed message rows in SQL.
+//! The session keeps the index up to date from the feed.
 //!
 //! `Shard::handle_session_end` decides from the reason whether to release the lease, back off or give the shard away.
 

@@ -1,9 +1,8 @@
 //! Expires messages that were not sent in time, first in the store and then in the shard's index.
 //!
-//! The session (the shard's event loop) calls [`Expirer::turn`] for one batch whenever the expirer's timer fires.
+//! The session calls [`Expirer::turn`] for one batch whenever the expirer's timer fires.
 //!
-//! The *index* is the shard's local copy of its pending messages, and follows the *feed* of changed message rows. The
-//! start of an attempt (its *admission*) and its outcome do not appear in that feed.
+//! The index follows the feed. Publish Admissions and outcomes do not appear in that feed.
 //!
 //! The store rejects an expiry if the message has changed or the shard's lease is lost. A rejection alone must not
 //! remove the entry, because a later session may reuse this index. The row is reread and the index updated to match.

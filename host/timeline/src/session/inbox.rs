@@ -1,9 +1,8 @@
-//! The input channels of a session, which is the event loop that serves one shard.
+//! The input channels of a session.
 //!
-//! They carry pages of changed message rows (the *feed*), requests from operators and the watchdog, the publisher's
-//! reports on claimed messages (*settlements*), and runs' requests for permits to send their new steps. An idle session
-//! waits in [`Inbox::recv_any`], which only buffers the input, so that the session's scheduler still decides what is
-//! handled first.
+//! They carry pages of the feed, requests from operators and the watchdog, the publisher's settlements, and runs'
+//! requests for permits to send their new steps. An idle session waits in [`Inbox::recv_any`], which only buffers the
+//! input, so that the session's scheduler still decides what is handled first.
 
 use tokio::sync::mpsc;
 
@@ -14,8 +13,8 @@ use forebay_publisher::{PermitRequest, Settlement};
 
 /// Maximum number of settlements applied per turn.
 pub(super) const SETTLEMENTS_MAX: usize = 256;
-/// Number of runs that can wait for permits to send their new *steps* (the requests of their flows) at once. The steps
-/// of further runs take the slower path, and are queued as messages.
+/// Number of runs that can wait for permits to send their new steps at once. The steps of further runs take the slower
+/// path, and are queued as messages.
 const STEP_REQUESTS_MAX: usize = 1_024;
 
 /// A channel whose next item can be awaited without being taken.

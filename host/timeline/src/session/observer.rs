@@ -1,8 +1,8 @@
 //! Reports the waits and the sizes of a shard's lanes, to the metrics and to `evidence`, which stores the longest
 //! waits.
 //!
-//! The session (the shard's event loop) calls [`Observer::tick`] in every iteration. Summing up all lanes takes longer,
-//! so [`Observer::advance_totals`] does that in bounded parts.
+//! The session calls [`Observer::tick`] in every iteration. Summing up all lanes takes longer, so
+//! [`Observer::advance_totals`] does that in bounded parts.
 //!
 //! A *lane* is a queue of an endpoint's messages, and the lanes are served round robin. Two waits show whether the host
 //! serves them in time. The *discovery delay* lasts from when a lane has a due message until it joins the round robin.

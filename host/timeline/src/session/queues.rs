@@ -1,8 +1,7 @@
-//! The message state that all parts of a session (a shard's event loop) work on.
+//! The message state that all parts of a session work on.
 //!
 //! The [`Index`] queues messages by lane in RocksDB, the [`Schedule`] decides which lane is served next, and [`Claims`]
-//! tracks the messages that the publisher has. Rows usually come from the *feed*, the shard's stream of changed message
-//! rows in sequence order.
+//! tracks the messages that the publisher has. Rows usually come from the feed.
 
 use std::collections::HashSet;
 
@@ -84,9 +83,9 @@ impl Queues {
                 // The destination may have asked another shard for a pause, as with `Retry-After`. That applies here
                 // too, even to a lane that has only just been created.
                 schedule.adopt_backoff(batch, lane, now);
-                // A flow that has seen a rate limit can ask to pause the whole lane until its next step (a request) is
-                // due. The flow may have run on another host, so the step's row carries that wish. A later generation
-                // means that an operator has set the due time, which must not pause the lane.
+                // A flow that has seen a rate limit can ask to pause the whole lane until its next step is due. The
+                // flow may have run on another host, so the step's row carries that wish. A later generation means that
+                // an operator has set the due time, which must not pause the lane.
                 if row.generation == 1 && row.step.is_some_and(|step| step.throttles_lane) {
                     schedule.throttle(lane, row.due_at, now);
                 }
@@ -100,8 +99,7 @@ impl Queues {
 
     /// Moves retries that are due to their runs' ranks. Returns `true` if that may have changed a lane.
     ///
-    /// A *rank* is a message's place in its lane, where the steps of older runs go first. A retry gives it up during
-    /// its backoff, because a lane sends nothing past a first message that is not due.
+    /// A retry gives up its rank during its backoff, because a lane sends nothing past a first message that is not due.
     pub(super) fn restore_ranks(&mut self, now: Interval) -> Result<bool, IndexError> {
         if !self.claims.has_ranks_to_restore(now.earliest) {
             return Ok(false);
@@ -148,8 +146,8 @@ impl Queues {
 
     /// Flushes the index and marks it clean if it is fully reconciled.
     ///
-    /// An index that was restored from an older copy may lack the outcomes of attempts until it is *reconciled*, which
-    /// compares it with SQL. The clean mark lets the next owner skip that comparison.
+    /// An index that was restored from an older copy may lack the outcomes of attempts until it is reconciled. The
+    /// clean mark lets the next owner skip that comparison.
     ///
     /// Outstanding claims stay in the index for the next owner to resolve.
     pub(super) fn close(&self) -> Result<(), IndexError> {

@@ -1,9 +1,9 @@
 //! Reconciles a restored index with attempt outcomes recorded by previous owners.
 //!
-//! A shard's index follows the *feed*, a stream of message rows that carries new messages and operators' commands. The
-//! start of an attempt (its *admission*), its outcome and an expiry do not appear in the feed, so they reach only the
-//! index of the owner that recorded them. They can be missing from a checkpoint, from a local index that predates
-//! another owner, or after a power failure. An index closed cleanly by the immediately preceding owner has all of them.
+//! A shard's index follows the feed, which carries new messages and operators' commands. A Publish Admission, an
+//! outcome and an expiry do not appear in the feed, so they reach only the index of the owner that recorded them. They
+//! can be missing from a checkpoint, from a local index that predates another owner, or after a power failure. An index
+//! closed cleanly by the immediately preceding owner has all of them.
 //!
 //! Only due messages are attempted, so only a prefix of each queue can be stale. In an unordered lane, that is the
 //! messages that are already eligible. In an ordered lane, it ends at the first entry that matches its row. The prefix

@@ -1,16 +1,14 @@
 //! Finds out what became of attempts without a recorded outcome, from previous owners of the shard or from this one.
 //!
-//! The session (the shard's event loop) calls [`Resolver::turn`] while it has such *unresolved* claims, which reads
-//! their rows. Each attempt belongs to an *epoch*, one period of ownership. While the host of that epoch may still
-//! record the outcome, the epoch is *live*, and the row is only polled. The outcome is not put into the *feed* (the
-//! stream of changed rows), where it could arrive after the next attempt has begun. Any other attempt goes to
-//! `recovery`.
+//! The session calls [`Resolver::turn`] while it has such unresolved claims, which reads their rows. Each attempt
+//! belongs to an epoch. While the host of that epoch may still record the outcome, the epoch is *live*, and the row is
+//! only polled. The outcome is not put into the feed, where it could arrive after the next attempt has begun. Any other
+//! attempt goes to `recovery`.
 //!
-//! A *direct* attempt sends a flow's step without a message row. If it has no claim, it is an *orphan*. An orphan is
-//! converted to a message, which the feed then delivers as `publishing`, so that it is resolved like any other.
+//! A direct attempt without a claim is an *orphan*. An orphan is converted to a message, which the feed then delivers
+//! as `publishing`, so that it is resolved like any other.
 //!
-//! A *claim* is the session's record, in memory, of a message or step that is being sent. It begins before the
-//! attempt's *admission*, the commit that records its start.
+//! A claim begins before the attempt's Publish Admission.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

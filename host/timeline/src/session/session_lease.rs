@@ -1,4 +1,4 @@
-//! The shard's lease, as seen by the session (the event loop) that serves the shard under it.
+//! The shard's lease, as seen by the session that serves the shard under it.
 //!
 //! The host's heartbeat renews the lease, and publishes each result here. The session checks it in every iteration, and
 //! ends as *fenced* once another host may own the shard.

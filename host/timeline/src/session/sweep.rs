@@ -1,12 +1,11 @@
 //! Periodically frees the lanes of idle ordering keys, idle tenants and removed destinations.
 //!
-//! Lanes are created on demand and their number is limited, so unused ones must be recycled. The session (the shard's
-//! event loop) calls [`Sweep::turn`] for one batch of lanes at a time. A *released* lane's number can be reused by any
-//! lane, and a *vacated* one's by another ordering key of the same tenant and destination.
+//! Lanes are created on demand and their number is limited, so unused ones must be recycled. The session calls
+//! [`Sweep::turn`] for one batch of lanes at a time. A *released* lane's number can be reused by any lane, and a
+//! *vacated* one's by another ordering key of the same tenant and destination.
 //!
-//! A *lane* queues one tenant's messages to one destination. If the destination is ordered, there is a lane for each
-//! *ordering key*, whose messages are sent one after another. Without recycling, the first keys would keep those lanes
-//! forever, and all later ones would share a slower lane.
+//! If the destination is ordered, there is a lane for each *ordering key*, whose messages are sent one after another.
+//! Without recycling, the first keys would keep those lanes forever, and all later ones would share a slower lane.
 
 use std::time::Duration;
 

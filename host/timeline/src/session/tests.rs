@@ -1,4 +1,4 @@
-//! Tests that a *session*, the event loop of a shard's owner, is woken directly.
+//! Tests that a session is woken directly.
 //!
 //! Services also poll in case a wakeup is lost (A11 in `ARCHITECTURE.md`), so these tests use no timer or poll that
 //! could hide the loss.

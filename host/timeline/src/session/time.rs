@@ -1,4 +1,4 @@
-//! Timers and timeouts of a session, which is the event loop that serves one shard.
+//! Timers and timeouts of a session.
 //!
 //! A [`WorkTimer`] is no tokio timer: it only remembers when claiming or expiry next has work, and the session computes
 //! its sleep from that. The session does its work in *turns*, one at a time, so [`with_timeout`] bounds each store

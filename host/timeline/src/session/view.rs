@@ -1,10 +1,9 @@
 //! Tells operators the state of a shard's lanes, and why a message has not been sent.
 //!
-//! The session (the shard's event loop) computes the answers between its other work. An [`Inspection`] covers all
-//! lanes, so it proceeds in bounded parts, and replies at the end.
+//! The session computes the answers between its other work. An [`Inspection`] covers all lanes, so it proceeds in
+//! bounded parts, and replies at the end.
 //!
-//! A *lane* queues one tenant's messages to one destination, and its first message is its *head*. `blocked` is a reason
-//! that stops the entire shard, such as an unstable clock.
+//! `blocked` is a reason that stops the entire shard, such as an unstable clock.
 
 use forebay_api::{LaneError, LaneView, ShardView};
 use forebay_core::lanes::{BlockReason, Circuit};

@@ -1,9 +1,8 @@
 //! Defines how a shard divides its one thread and its queue memory between kinds of work.
 //!
-//! The session (the shard's event loop) serves *work classes*, such as outcomes, expiry and claiming, in *turns*. Each
-//! class's [`WorkShare`] has its weight, the capacity of its queue, the part of that capacity that is reserved for it,
-//! and the most that one turn may process and take. `Timeline::start` builds the plan, and fails if it exceeds the
-//! memory.
+//! The session serves work classes, such as outcomes, expiry and claiming, in turns. Each class's [`WorkShare`] has its
+//! weight, the capacity of its queue, the part of that capacity that is reserved for it, and the most that one turn may
+//! process and take. `Timeline::start` builds the plan, and fails if it exceeds the memory.
 
 use std::time::Duration;
 
@@ -35,8 +34,7 @@ const INDEX_TURN_TIME: Duration = Duration::from_millis(50);
 
 /// Builds the work plan for a shard with up to `claimed_max` claims and `queue_bytes` of queue memory.
 ///
-/// A *claim* is a message that has been taken from its queue to be sent, and its *settlement* is the publisher's report
-/// on it. The plan reserves space for the settlement of every claim, so that due messages cannot crowd out outcomes.
+/// The plan reserves space for the settlement of every claim, so that due messages cannot crowd out outcomes.
 pub(crate) fn plan(claimed_max: usize, queue_bytes: usize) -> Result<WorkPlan, WorkPlanError> {
     let shares = WorkClass::ALL.map(|class| share(class, claimed_max));
     let records = shares.iter().map(|share| share.queue.records).fold(0, usize::saturating_add);
@@ -53,14 +51,14 @@ fn share(class: WorkClass, claimed_max: usize) -> WorkShare {
         // Notes that the shard's lease has been renewed.
         WorkClass::LeaseFence => reserved(LOW_WEIGHT, 1, 1, INDEX_TURN_TIME),
         WorkClass::OutcomeAndControl => {
-            // One turn of this class applies settlements, and answers runs that ask to send their requests (*steps*)
-            // without queueing them. It stops taking runs at `DIRECT_STEPS_MAX` steps, but the last run can bring as
-            // many again. It also does one batch each of looking up lost outcomes, comparing a restored index with SQL,
-            // and applying configuration changes.
+            // One turn of this class applies settlements, and answers runs that ask to send their steps without
+            // queueing them. It stops taking runs at `DIRECT_STEPS_MAX` steps, but the last run can bring as many
+            // again. It also does one batch each of looking up lost outcomes, comparing a restored index with SQL, and
+            // applying configuration changes.
             let control = recovery::ROWS_MAX as usize + RECONCILE_BATCH_MAX + RECONFIGURE_BATCH_MAX;
             reserved(OUTCOME_WEIGHT, claimed_max, SETTLEMENTS_MAX + 2 * DIRECT_STEPS_MAX + control, STORE_TURN_TIME)
         }
-        // Applies the *feed*, the stream of changed message rows, to the shard's index.
+        // Applies the feed to the shard's index.
         WorkClass::SourceApply => {
             let page = PAGE_ROWS_MAX as usize;
             // One page buffered in the inbox, plus those in the channel.
@@ -75,7 +73,7 @@ fn share(class: WorkClass, claimed_max: usize) -> WorkShare {
             turn_time: schedule::TURN_TIME_MAX,
             reserve: amount(claimed_max.min(TURN_MESSAGES_MAX as usize)),
         },
-        // Frees the queues (*lanes*) that are no longer used.
+        // Frees the lanes that are no longer used.
         WorkClass::Gc => reserved(LOW_WEIGHT, SWEEP_BATCH_MAX, SWEEP_BATCH_MAX, INDEX_TURN_TIME),
         WorkClass::Query => unreserved(REQUESTS_MAX, QUERY_BATCH_MAX),
         WorkClass::Checkpoint => unreserved(1, 1),

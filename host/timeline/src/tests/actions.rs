@@ -1,9 +1,6 @@
 //! Tests that actions are handed off exactly once, when due.
 //!
-//! An *action* is a message that carries a timer which a pack has set for itself. Its *handoff* queues the run of the
-//! timer's flow.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
+//! An action's handoff queues the run of the timer's flow.
 
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::message::TooLate;

@@ -1,7 +1,5 @@
 //! Tests of the reason that the timeline reports for not sending a queued message, such as a full lane, and of which
 //! reason wins when several apply.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::destination_lane::{Gate, Ordering};

@@ -1,9 +1,4 @@
 //! Tests for restoring a shard from a checkpoint, a stale local index or SQL.
-//!
-//! A shard is a partition of the pending messages, of which its owner keeps a local index. A *checkpoint* is a copy of
-//! that index in the object store.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use std::path::Path;
 

@@ -1,7 +1,5 @@
 //! Tests that a message with an uncertain attempt keeps blocking its ordered lane after its expiry time, even if the
 //! shard's index is restored from a copy that predates the attempt.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use forebay_api::RestoredFrom;
 use forebay_core::lanes::BlockReason;

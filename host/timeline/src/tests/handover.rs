@@ -1,8 +1,6 @@
-//! Tests of what a new *session*, the event loop for one period of a shard's ownership, inherits from the previous one.
+//! Tests of what a new session inherits from the previous one.
 //!
 //! It counts the attempts that are still in flight and leaves them to their sender. A destination's pause also lasts.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use super::*;
 use crate::status::Repair;

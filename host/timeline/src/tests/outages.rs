@@ -1,8 +1,6 @@
 //! Tests of outages and poison messages, with default destination settings.
 //!
 //! A *poison message* is one that its destination always fails, so a series of them looks like an outage.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 

@@ -1,8 +1,6 @@
-//! Tests of *direct attempts*, which send a flow's request at once instead of queueing it as a message.
+//! Tests of direct attempts.
 //!
 //! No flow runs here. Each test makes the calls that an executor would make.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 mod screening;
 

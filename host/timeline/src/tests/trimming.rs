@@ -1,8 +1,4 @@
 //! Tests that a shard's index is rebuilt without loss when retention deletes feed rows that it has not applied.
-//!
-//! The *feed* is the ordered list of changed message rows from which the shard's owner derives its local index.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use forebay_api::RestoredFrom;
 use forebay_core::model::message::Resolution;

@@ -1,8 +1,6 @@
 //! Tests of the *watchdog*, which notices a shard that has stopped delivering, and repairs it.
 //!
 //! The tests change the database without the host's knowledge, and run the watchdog's rounds by hand.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::watchdog::{ROUND_INTERVAL, Stage};

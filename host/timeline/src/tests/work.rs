@@ -1,8 +1,4 @@
 //! Tests that every work class gets its turns while claiming is saturated.
-//!
-//! A work class is a category of a shard's work, such as expiry, and a turn is one bounded round of service for it.
-//!
-//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use forebay_api::LaneView;
 use forebay_core::model::destination_lane::Gate;

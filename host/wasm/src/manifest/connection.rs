@@ -1,8 +1,7 @@
 //! Validates the manifest's `[[connections]]` tables.
 //!
-//! An *app* is an operator's definition of how tenants connect their accounts at one provider. Each table names the
-//! flows that the host starts when a tenant connects to that app or disconnects from it, for example to subscribe to
-//! webhooks. A *grant* is the tokens or key that the tenant's customer gives when it connects.
+//! Each table names the flows that the host starts when a tenant connects to an app or disconnects from it, for example
+//! to subscribe to webhooks.
 
 use forebay_core::model::names::{CredentialName, RouteName};
 use forebay_core::model::pack::ConnectionFlows;

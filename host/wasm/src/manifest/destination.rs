@@ -1,7 +1,7 @@
 //! Validates the manifest's `destinations`, which are the APIs that a pack may call.
 //!
 //! An operator creates each destination, with its real URL and credential. The manifest only names it, and may add
-//! defaults for the requests that its flows make to it. Such a request is a *step*: the host sends and retries it, and
+//! defaults for the requests that its flows make to it. Such a request is a step: the host sends and retries it, and
 //! the flow awaits the result.
 
 use std::time::Duration;

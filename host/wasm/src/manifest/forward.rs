@@ -59,7 +59,6 @@ pub(super) fn check_types(manifest: &Manifest) -> Result<(), Invalid> {
 
 /// Checks that a route needs no code, and makes it keep what a receiver needs to decode its events.
 pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
-    // A signal is an event that only ends the wait of a running flow.
     if route.signal.is_some() {
         return invalid("signal", "has no effect with `[forward]`, which never waits for a signal: remove it");
     }
@@ -73,8 +72,7 @@ pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
     Ok(route)
 }
 
-/// Checks that a destination has no keys that apply only to *steps*, which are the requests that a flow's code makes
-/// and awaits.
+/// Checks that a destination has no keys that apply only to steps.
 pub(super) fn check_destination(destination: DeclaredDestination) -> Result<DeclaredDestination, Invalid> {
     let step_keys = [
         ("hosts", !destination.hosts.is_empty()),

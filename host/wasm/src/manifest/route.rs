@@ -1,8 +1,8 @@
 //! Validates the manifest's `[[routes]]` tables, each of which declares a webhook URL.
 //!
 //! A route says how a request is verified, deduplicated, ordered, prioritized and answered. Most routes have one URL
-//! per tenant. The route of an *app* (an operator's registration at a provider) has one URL for all tenants, and finds
-//! the tenant by the *account* that each event names. A *source* is the object that an event is about.
+//! per tenant. The route of an app has one URL for all tenants, and finds the tenant by the account that each event
+//! names.
 
 use std::collections::BTreeMap;
 
@@ -283,8 +283,8 @@ impl RawRoute {
             Some(account) => account.into_rule(),
             None => return invalid("account", "is missing: add e.g. `account = { pointer = \"/account_id\" }`"),
         };
-        // The *companion* is the JSON around a request's event list, which each event normally gets too. If the list
-        // can mix accounts, that JSON may describe the accounts of other tenants, so it is withheld by default.
+        // If the event list can mix accounts, the JSON around it may describe the accounts of other tenants, so it is
+        // withheld by default.
         let mixes_accounts = self.event_list.is_some() && matches!(account, AccountRule::PerEvent(_));
         if !mixes_accounts && self.share_companion.is_some() {
             return invalid(

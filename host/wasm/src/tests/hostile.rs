@@ -1,4 +1,4 @@
-//! Tests with hand-written WAT guests that misbehave in ways compiled code would not.
+//! Tests with WAT guests that misbehave in ways compiled code would not.
 //!
 //! Each must fail with the right class and leave the next call unaffected.
 

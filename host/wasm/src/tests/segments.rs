@@ -1,4 +1,4 @@
-//! Tests of the limits between two awaits, with hand-written guests that call `steps` directly.
+//! Tests of the limits between two awaits, with WAT guests that call `steps` directly.
 
 use expect_test::expect;
 use forebay_core::model::journal::{Completion, StepOutcome};

@@ -1,5 +1,5 @@
-//! Measures one *row* (a variant of the workload) of `forebay-bench peers` on one running system: Forebay, Restate or
-//! DBOS. Every system goes through the same code.
+//! Measures one row of `forebay-bench peers` on one running system: Forebay, Restate or DBOS. Every system goes through
+//! the same code.
 //!
 //! It warms the system up, sends the *pushes* that each start a flow, and verifies that all flows made their steps.
 

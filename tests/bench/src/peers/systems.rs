@@ -1,5 +1,5 @@
 //! Starts and stops the systems that `forebay-bench peers` compares: Forebay and its *peers*, Restate and DBOS. Each
-//! gets empty data and default settings. A *push* is a request that starts one flow.
+//! gets empty data and default settings.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

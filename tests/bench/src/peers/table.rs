@@ -1,5 +1,5 @@
-//! The report of `forebay-bench peers`. Each system is measured once per round on each *row* (a variant of the
-//! workload). This module summarizes the rounds, and compares Forebay with the row's *peer*, Restate or DBOS.
+//! The report of `forebay-bench peers`. Each system is measured once per round on each row. This module summarizes the
+//! rounds, and compares Forebay with the row's *peer*, Restate or DBOS.
 
 use serde::Serialize;
 

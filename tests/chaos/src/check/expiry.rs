@@ -1,5 +1,4 @@
-//! Makes the checker forget old operations (the requests of the test's clients), so that its memory does not grow
-//! during a soak, which is a long test under steady load.
+//! Makes the checker forget old operations, so that its memory does not grow during a soak.
 //!
 //! This hides no violation. A request that the receiver still awaits stays expected, and any later request about a
 //! forgotten operation is reported as a phantom: one that no client asked for.

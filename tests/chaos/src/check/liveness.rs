@@ -17,8 +17,7 @@ use crate::history::{
     Cause, Effect, Entry, FaultKind, Feature, HANG_MS, Operation, OperationId, Outage, Receipt, Terms, Trouble,
 };
 
-/// The sum of the bounds on discovery (noticing due work) and on the service gap (a lane's wait for its turn). See
-/// `docs/reference/envelope.md`.
+/// The sum of the bounds on discovery and on the service gap. See `docs/reference/envelope.md`.
 pub(super) const BOUND_MS: i64 = 500 + 3_000;
 /// The longest outage that must fail no run.
 const OUTAGE_MS_MAX: i64 = 3_600_000;

@@ -1,8 +1,8 @@
 //! The checker's rules for steps, which infer a run's journal from the requests that reach the test's receiver.
 //!
-//! Each step of a test flow, and the *report* (the message that the flow emits at its end), lists the responses that
-//! the run has seen, in order. Responses are unique. If nothing is sent before it is durable, all of these lists are
-//! therefore prefixes of the final journal, and a step that appears in one of them has been recorded.
+//! Each step of a test flow, and the report, lists the responses that the run has seen, in order. Responses are unique.
+//! If nothing is sent before it is durable, all of these lists are therefore prefixes of the final journal, and a step
+//! that appears in one of them has been recorded.
 
 use std::collections::BTreeMap;
 

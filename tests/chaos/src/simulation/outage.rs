@@ -3,9 +3,9 @@
 //! them are the *canaries*, which must not be delayed.
 //!
 //! The other simulations have tiny limits, slow machines and quick retries, for which no time is promised. Here, the
-//! load is far below the certified one, so nothing excuses a failed run, a late retry or a bystander that waits. The
-//! host is never paused either. Instead, the pack's schedule is paused, so that the host is idle between the
-//! bystanders' requests, and an hour is cheap to simulate.
+//! load is far below the envelope's, so nothing excuses a failed run, a late retry or a bystander that waits. The host
+//! is never paused either. Instead, the pack's schedule is paused, so that the host is idle between the bystanders'
+//! requests, and an hour is cheap to simulate.
 //!
 //! This module only records what happens. The checker of the history applies the rules of progress.
 

@@ -1,5 +1,5 @@
-//! The client actions that only a soak (a long test under steady load) uses: awaiting a flow's response to a webhook,
-//! and taking a customer through connecting an account to an app, receiving its events and leaving.
+//! The client actions that only a soak uses: awaiting a flow's response to a webhook, and taking a customer through
+//! connecting an account to an app, receiving its events and leaving.
 
 use anyhow::{Context, ensure};
 use forebay_platform::env;

@@ -1,4 +1,4 @@
-//! Takes the samples of a soak (a long test under steady load), which `samples` then checks for growth.
+//! Takes the samples of a soak, which `samples` then checks for growth.
 //!
 //! They come from `/proc`, the hosts' metrics, the database and *probes*, which are webhooks whose latency is timed.
 

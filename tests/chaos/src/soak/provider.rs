@@ -1,5 +1,5 @@
-//! The fake APIs that only the flows of a soak (a long test under steady load) call: an OAuth2 provider, a store of
-//! files and records, and one that refuses everything.
+//! The fake APIs that only the flows of a soak call: an OAuth2 provider, a store of files and records, and one that
+//! refuses everything.
 //!
 //! They keep no state, and their requests are not part of the history. The flows verify the responses.
 

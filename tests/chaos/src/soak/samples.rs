@@ -1,4 +1,4 @@
-//! Decides from the measurements of a soak (a long test under steady load) whether a host leaks or slows down.
+//! Decides from the measurements of a soak whether a host leaks or slows down.
 //!
 //! A soak is divided into [`WINDOWS`] equal windows. The verdict compares the last one with the first one after the
 //! warm-up. It uses percentiles of each window, so that a single spike or a sawtooth does not count as growth.

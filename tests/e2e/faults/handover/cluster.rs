@@ -1,7 +1,5 @@
 //! Two hosts, `old` and `new`, that share two shards, and the calls that the handover tests make through them. A *call*
 //! is a message, or a run that makes one request.
-//!
-//! The `scripted` pack performs the operations (`ops`) that each event lists.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

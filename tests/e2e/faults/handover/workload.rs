@@ -1,6 +1,5 @@
-//! The long calls that every handover test begins with, and the checks of what becomes of them. A *call* is a message,
-//! or a run that makes one request. A *caller* is a tenant that makes long calls, and a *direct* step is a request that
-//! a run sends without queueing it.
+//! The long calls that every handover test begins with, and the checks of what becomes of them. A *caller* is a tenant
+//! that makes long calls.
 //!
 //! Each caller has these. A label that begins with `next` belongs to a call that has to wait for the others.
 //!

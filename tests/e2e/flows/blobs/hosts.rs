@@ -1,7 +1,4 @@
 //! Blobs on several hosts, with and without a shared object store.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use forebay_testkit::{local_servers, moto};

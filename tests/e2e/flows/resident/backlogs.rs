@@ -1,8 +1,5 @@
 //! When an API is the bottleneck: the order in which waiting runs and messages reach it, and how many requests the host
 //! sends to it at once.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use std::time::Duration;
 

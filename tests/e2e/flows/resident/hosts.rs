@@ -1,7 +1,4 @@
 //! The steps of runs on two hosts. Each host has an API of its own, which shows who has sent a request.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use http::HeaderMap;
 use http::header::RETRY_AFTER;

@@ -1,7 +1,4 @@
 //! The host must stay within its memory budgets for all guests together, and for the responses to their requests.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use super::*;
 

@@ -2,9 +2,6 @@
 //! as a message. Each test has one host on SQLite, and two on a database server.
 //!
 //! `backlogs` tests the order within a lane, and `slots` the limits on executing guests.
-//!
-//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
-//! pack performs the operations (`ops`) that each event lists.
 
 use super::*;
 

@@ -1,7 +1,5 @@
 //! What happens to a host over weeks and months: retention, the unloading of idle code, searches and erasure. The tests
 //! set the clocks of the host and its database ahead.
-//!
-//! The `scripted` pack performs the operations (`ops`) that each event lists.
 
 mod campaign;
 mod erasure;

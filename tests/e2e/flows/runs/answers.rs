@@ -1,7 +1,4 @@
 //! Routes that answer a webhook with a constant or with their flow's response, and with a fallback if that is late.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use forebay_testkit::http::HttpResponse;
 use futures_util::future::try_join_all;

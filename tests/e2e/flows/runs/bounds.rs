@@ -1,8 +1,5 @@
 //! The limits on the size of a commit and of a journal hold for a replay as they do for a first execution. A run that
 //! keeps killing its host is set aside without affecting others.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use forebay_testkit::receiver::Reply;
 use forebay_testkit::residency::Residency;

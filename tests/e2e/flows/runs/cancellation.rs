@@ -1,7 +1,4 @@
-//! Cancelling runs, with and without *compensation*: the steps with which a cancelled flow undoes its work.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
+//! Cancelling runs, with and without compensation.
 
 use anyhow::ensure;
 use serde_json::{Value, json};

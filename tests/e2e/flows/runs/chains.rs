@@ -1,9 +1,5 @@
-//! Cancellation, limits and retention apply to a whole family: a run with all its children and their descendants. A
-//! *chain* is the executions of one run, each the successor of the last. `origins` tests the rules that a successor
-//! shares with other runs.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
+//! Cancellation, limits and retention apply to a whole family: a run with all its children and their descendants.
+//! `origins` tests the rules that a successor shares with other runs.
 
 use forebay_testkit::apply;
 use forebay_testkit::http;

@@ -1,7 +1,4 @@
 //! Children, results, and starting a flow through the API and the CLI.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use anyhow::Context;
 use forebay_testkit::deployment::TENANT;

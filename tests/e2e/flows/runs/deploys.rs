@@ -1,8 +1,5 @@
-//! What happens to queued and unfinished runs when a pack's generation is activated or rolled back, and when a *drain*
-//! moves them to another generation. A *chain* is a run that keeps continuing in a new execution.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
+//! What happens to queued and unfinished runs when a pack's generation is activated or rolled back, and when a drain
+//! moves them to another generation.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Deploys the `ts-drill` pack 30 times, with drains and kills, while its runs loop, sleep and wait for approvals. No
-//! effect may be repeated, and no run left behind. A *drain* moves unfinished runs to another generation.
+//! effect may be repeated, and no run left behind.
 //!
 //! The setting `release` of each generation is its number. One deploy is a rollback, and one updates `stripe`.
 

@@ -1,8 +1,5 @@
 //! The ID that an application gets when it starts a run is all that it needs: on any host, it leads to the run's
 //! successors and replays, and to the reason why the run waits.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use super::*;
 use crate::flows::{API_SETTINGS, HeaderMap, Reply, StatusCode, call_sink, one_and_two_hosts, one_host_in_ci};

@@ -1,8 +1,5 @@
 //! Flows that control their own timeouts, aborts, retries, clock, successors and records with ordinary code, in Rust
 //! and in TypeScript.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use serde_json::{Value, json};
 

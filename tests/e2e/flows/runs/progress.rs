@@ -1,7 +1,4 @@
 //! A flow reports its progress, and the application reads it under the ID of the run.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use forebay_testkit::apply;
 use serde_json::{Value, json};

@@ -1,8 +1,5 @@
 //! An operator's replay must not repeat a write unless that is allowed. A write whose response was lost is repeated
 //! only with its idempotency key.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use forebay_testkit::apply;
 use serde_json::{Value, json};

@@ -1,8 +1,5 @@
 //! Follows an operator's procedure after a restore: the restored work is held, the provider resends the webhooks of the
 //! interval that the host reports as lost, and the operator releases the work and acknowledges the restore.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,9 +1,6 @@
 //! Plays `tests/packs/scenarios.json` on a real host and as fixtures. The scripted packs' unit tests play it too.
 //!
 //! A scenario whose result is `cancelled` is cancelled after its first attempt.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,4 @@
 //! A run's random values are repeatable, but neither shared with another run nor computable from a backup.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use forebay_testkit::http;
 use serde_json::{Value, json};

@@ -1,7 +1,4 @@
 //! Runs that sleep, or wait for a signal or for a request to their callback URL, with and without a timeout.
-//!
-//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
-//! a *script*: the operations (`ops`) that an event lists.
 
 use std::time::Duration;
 

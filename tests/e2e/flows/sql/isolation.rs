@@ -1,7 +1,4 @@
 //! What keeps tenants, queue classes and the host's memory apart at a SQL destination.
-//!
-//! `Host` (in `flows/sql.rs`) has a destination `db`, which reaches a real database through a proxy. Its `scripted`
-//! pack performs the operations that each event lists, here calls of SQL statements.
 
 use forebay_testkit::database::ServerOptions;
 use forebay_testkit::{only_mariadb, only_postgres};

@@ -1,8 +1,5 @@
 //! SQL destinations on the MySQL family: values that the server changes with only a warning, and unusual server
 //! settings that the host must recognize.
-//!
-//! `Host` (in `flows/sql.rs`) has a destination `db`, which reaches a real database through a proxy. Its `scripted`
-//! pack performs the operations that each event lists, here calls of SQL statements.
 
 use forebay_testkit::database::ServerOptions;
 use forebay_testkit::{mariadb_and_mysql, only_mariadb};

@@ -1,9 +1,5 @@
 //! Receipts and business keys keep a SQL write from being applied twice, also when the application's own roles, tools
-//! and migrations interfere. A *receipt* is a row in the destination's database that records a write. A *business key*
-//! identifies a write by some of its parameters.
-//!
-//! `Host` (in `flows/sql.rs`) has a destination `db`, which reaches a real database through a proxy. Its `scripted`
-//! pack performs the operations that each event lists, here calls of SQL statements.
+//! and migrations interfere.
 
 use forebay_testkit::{mariadb_and_mysql, only_postgres, postgres_and_pgbouncer};
 

@@ -1,8 +1,5 @@
 //! A pack's SQL statements belong to its generation. These tests cover how they are approved and prepared when it is
 //! deployed, and what rollbacks and drains do to them.
-//!
-//! `Host` (in `flows/sql.rs`) has a destination `db`, which reaches a real database through a proxy. Its `scripted`
-//! pack performs the operations that each event lists, here calls of SQL statements.
 
 use forebay_testkit::only_postgres;
 use forebay_testkit::process::free_address;

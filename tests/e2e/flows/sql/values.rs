@@ -1,7 +1,4 @@
 //! What everyday values mean to a database, and what a flow is told about those that it refuses.
-//!
-//! `Host` (in `flows/sql.rs`) has a destination `db`, which reaches a real database through a proxy. Its `scripted`
-//! pack performs the operations that each event lists, here calls of SQL statements.
 
 use forebay_platform::local_hosts;
 use forebay_testkit::{needs, only_postgres};

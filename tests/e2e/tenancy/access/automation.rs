@@ -1,7 +1,4 @@
 //! What tokens with the roles `application` and `deploy`, which are meant for programs, may and may not do.
-//!
-//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_testkit::pack_file::with_statements;
 use forebay_wasm::PackFile;

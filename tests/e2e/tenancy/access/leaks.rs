@@ -1,7 +1,4 @@
 //! What a tenant's token must not learn or reach, and what a wrong token gets.
-//!
-//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_platform::outbound::testing::UNRESOLVABLE_NAME;
 use futures_util::future::join_all;

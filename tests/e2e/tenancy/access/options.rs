@@ -1,8 +1,5 @@
 //! A tenant's token may call some operations, but their options must not let it repeat a write, skip a delivery or
 //! reach work that is not its own.
-//!
-//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_testkit::receiver::{Receiver, Reply};
 

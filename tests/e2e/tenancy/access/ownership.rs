@@ -1,7 +1,4 @@
 //! A tenant changes only what it owns, and never undoes what an operator has decided.
-//!
-//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
-//! pack performs the operations (`ops`) that each event lists.
 
 use super::leaks::{id, script, send, wait_for};
 use super::roles::{activate_with, activate_with_route, admitted, waiting_run};

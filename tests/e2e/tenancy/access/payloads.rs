@@ -1,8 +1,5 @@
 //! Which tokens may see payloads and the seeds of runs' random values, and how that is audited. Cursors and positions
 //! must reveal nothing about other tenants.
-//!
-//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
-//! pack performs the operations (`ops`) that each event lists.
 
 use super::leaks::{id, log, script, send, wait_for};
 use super::roles::waiting_run;

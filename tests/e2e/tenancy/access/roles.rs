@@ -1,8 +1,5 @@
 //! A token must not see or reach more than its role allows by way of an operation that it may call, such as one for a
 //! part of a run or a pack.
-//!
-//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
-//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_wasm::PackFile;
 

@@ -1,8 +1,5 @@
 //! Secrets and credentials that a tenant supplies must not change how other data is masked or sent. A token that only
 //! reads must not see values that it could use, such as callback URLs and keys.
-//!
-//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
-//! pack performs the operations (`ops`) that each event lists.
 
 use super::leaks::{id, script, send, wait_for};
 use super::roles::waiting_run;

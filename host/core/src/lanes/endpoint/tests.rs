@@ -1,4 +1,4 @@
-//! Tests of the circuit breaker and backoff of an endpoint, which is one destination as used by one tenant.
+//! Tests of the circuit breaker and backoff of an endpoint.
 
 use std::time::Duration;
 

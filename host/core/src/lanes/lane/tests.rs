@@ -1,4 +1,4 @@
-//! Tests of when a Destination Lane, a queue of one tenant's messages to one destination, may start an attempt.
+//! Tests of when a Destination Lane may start an attempt.
 //!
 //! `Harness` is a lane that shares its endpoint (circuit breaker, backoff and limits) with no other.
 

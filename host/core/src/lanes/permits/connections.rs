@@ -1,7 +1,6 @@
 //! A host's connections to one SQL destination, and the streams that wait for them (DST-5).
 //!
-//! A *stream* is the traffic of one tenant to the destination on one shard. The permit allocator takes a connection
-//! here before it gives such a stream a permit to send.
+//! The permit allocator takes a connection here before it gives a stream to the destination a permit to send.
 //!
 //! Unlike permits, connections cannot be handed out beyond their limit to give a newcomer its share. A quarter of them
 //! is instead reserved for the tenants that hold none. If even those are in use, a tenant that holds none has one

@@ -1,5 +1,4 @@
-//! Tests of how permits, the reservations of a host's in-flight capacity, are shared between shards, tenants and
-//! destinations.
+//! Tests of how permits are shared between shards, tenants and destinations.
 //!
 //! `Host` wraps a `PermitAllocator`. A *stream* is registered for one shard, tenant and destination.
 

@@ -1,6 +1,4 @@
 //! Tests of dividing a pack's executors into shapes, and of the order in which shapes claim.
-//!
-//! A shape is the set of queue classes (priorities of runs) that an executor accepts and prefers.
 
 use proptest::prelude::*;
 

@@ -1,6 +1,4 @@
 //! Tests of how a shard shares its time between work classes.
-//!
-//! A work class is a category of the shard's work, such as expiry, and a turn is one bounded round of service for it.
 
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt, SeedableRng, TryRng};

@@ -1,10 +1,9 @@
-//! Exceptions to the rule that a guest (a flow's code) must repeat the steps in its journal exactly when it is executed
-//! again. They are stored with the run, and the cursor, which matches the guest's steps against the journal, applies
-//! them in every execution.
+//! Exceptions to the rule that a guest must repeat the steps in its journal exactly when it is executed again. They are
+//! stored with the run, and the cursor, which matches the guest's steps against the journal, applies them in every
+//! execution.
 //!
-//! Two operations cause them. A *drain* moves an unfinished run to another version of its pack, and may truncate the
-//! journal where the new code differs. An operator's *replay* is a new run that *inherits* the steps of an ended one,
-//! reuses some of them and replaces the others.
+//! Two operations cause them. A drain may truncate the journal where the new code differs. An operator's replay
+//! inherits the steps of an ended run, reuses some of them and replaces the others.
 
 use std::collections::BTreeMap;
 

@@ -1,28 +1,26 @@
-//! An execution's place in its journal, which is the stored list of its steps. `forebay_wasm::Run` drives the cursor.
+//! An execution's place in its journal. `forebay_wasm::Run` drives the cursor.
 //!
-//! The guest (a flow's code) starts steps, and asks for *completions*, each of which hands it the outcome of one step.
-//! The cursor matches the starts against the stored steps, chooses each completion, and collects what has to be stored.
-//! A guest that has left memory is rebuilt by a *journal replay*, which executes it from the start against the stored
-//! steps. The cursor works the same during a journal replay and after it, so a guest cannot tell whether it has stayed
-//! in memory.
+//! The guest starts steps, and asks for completions. The cursor matches the starts against the stored steps, chooses
+//! each completion, and collects what has to be stored. A guest that has left memory is rebuilt by a journal replay.
+//! The cursor works the same during a journal replay and after it, so a guest cannot tell whether it has stayed in
+//! memory.
 //!
 //! This file has the cursor's state. `start`, `withdraw` and `next` handle the guest's three calls, `inherit` decides
 //! which stored steps it reuses, and `limits` bounds them. `commit` turns what the cursor has collected into updates
 //! for the store, `refresh` catches up with the store, and `retry` takes back a response.
 //!
 //! A step's *number* is its place in the order of starts, and its *position* is its place in the order of completions.
-//! A step is *unsent* until it is stored, then *open* until the guest receives it. An open step without an outcome is
+//! A step is *unsent* until it is stored, then open until the guest receives it. An open step without an outcome is
 //! *outstanding*. The guest *withdraws* a step by no longer waiting for it, which for a request is called an *abort*. A
 //! completion is *settled* once something may depend on it, so that its *reception* (its position and times) has to be
-//! stored. A *shielded* step is carried out even if the run is cancelled.
+//! stored.
 //!
 //! The guest can wait with a *timer*, which is a timeout that becomes a step only if it fires. It is meant to measure
 //! the API and not the host's queues, so it runs only from the start of the latest attempt of the awaited requests
 //! (`sent_at`), and stands still while one of them is not in flight.
 //!
-//! Two operations give stored steps to code that may differ from the code that made them. An *operator's replay* is a
-//! new run that *inherits* the steps of an ended one, and a *drain* moves an unfinished run to another version of its
-//! pack.
+//! Two operations give stored steps to code that may differ from the code that made them: an operator's replay, and a
+//! drain.
 //!
 //! Invariants:
 //! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step,
@@ -71,8 +69,7 @@ pub(super) const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 pub(super) const COMMIT_STEPS_MAX: usize = 1_024;
 /// Size at which a transaction is full, counting the new requests and the records that the steps can read.
 const COMMIT_BYTES_MAX: u64 = 4 << 20;
-/// Number of steps on records (the pack's key-value data) at which a transaction is full. Each has its own SQL
-/// statements.
+/// Number of steps on records at which a transaction is full. Each has its own SQL statements.
 const COMMIT_RECORD_CALLS_MAX: usize = 16;
 /// Allowance for the bookkeeping of one step.
 const STEP_OVERHEAD_BYTES: u64 = 512;

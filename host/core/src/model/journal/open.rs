@@ -35,8 +35,8 @@ pub(super) struct CompletionOrder {
     /// Whether the run's cancellation has ended the step. The flow gets the real outcomes first, so that it knows what
     /// it has to undo.
     pub(super) is_cancelled: bool,
-    /// When the outcome arrived. For a step that waits for a signal (an event addressed to it), this is the arrival of
-    /// the signal, which may have been queued before the step began.
+    /// When the outcome arrived. For a step that waits for a signal, this is the arrival of the signal, which may have
+    /// been queued before the step began.
     pub(super) at: Timestamp,
     /// For a wait, the place of its signal among the signals of the same millisecond.
     pub(super) signal: Option<i64>,

@@ -1,13 +1,13 @@
 //! The seniority of a run: the time by which a Destination Lane orders the run's waiting requests (STP-16).
 //!
-//! A lane is the queue of one tenant's requests to one destination. If it served them in the order of their arrival, it
-//! would advance all runs of a backlog together, and finish none until the end. It serves the run with the oldest
-//! seniority first instead. The cursor tracks the seniority, and gives it to each new request.
+//! If a lane served its requests in the order of their arrival, it would advance all runs of a backlog together, and
+//! finish none until the end. It serves the run with the oldest seniority first instead. The cursor tracks the
+//! seniority, and gives it to each new request.
 //!
 //! A run's seniority is reset when the run has slept or waited, or has started a number of steps, so that a long run
 //! cannot keep new ones out of the lane. The run then goes to the back of the lane. It may be evicted from memory
-//! there, and then needs a *journal replay*, which executes it again through all its recorded steps. The number of
-//! steps between two resets therefore grows with the run, which keeps the total length of its journal replays linear.
+//! there, and then needs a journal replay. The number of steps between two resets therefore grows with the run, which
+//! keeps the total length of its journal replays linear.
 
 use crate::model::time::Timestamp;
 

@@ -1,5 +1,5 @@
-//! The timeout that a guest (a flow's code) can set while it waits for its steps, such as requests (SLP-2). The cursor
-//! asks whether it has run out.
+//! The timeout that a guest can set while it waits for its steps, such as requests (SLP-2). The cursor asks whether it
+//! has run out.
 //!
 //! The timer measures how long the destination takes, and not how long the host makes a request queue, or retries it.
 //! It therefore counts only a request's last attempt, and stands still while any awaited request is not in flight.

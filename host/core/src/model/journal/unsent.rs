@@ -1,10 +1,9 @@
 //! Turns a step that the guest has started into what is stored for it: its row, its message and its effect.
 //!
-//! The guest is a flow's code. The cursor keeps its new steps as [`Unsent`] until the run suspends or ends, and then
-//! calls [`Unsent::add_to`] for each. Every step gets a row in the journal. A request also gets a message that carries
-//! it. A sleep, a wait for a signal and a call of a child run each get a message that serves as its timer. An
-//! [`Effect`] is anything else that the store does in the same transaction, such as starting a child. An *inherited*
-//! step is one that an operator's replay has copied from the original run.
+//! The cursor keeps the guest's new steps as [`Unsent`] until the run suspends or ends, and then calls
+//! [`Unsent::add_to`] for each. Every step gets a row in the journal. A request also gets a message that carries it. A
+//! sleep, a wait for a signal and a call of a child run each get a message that serves as its timer. An [`Effect`] is
+//! anything else that the store does in the same transaction, such as starting a child.
 
 use std::time::Duration;
 
@@ -51,8 +50,8 @@ pub(super) struct Unsent {
     pub(super) replaces_row: bool,
     /// Whether the step keeps the key of an inherited step that has had no response.
     pub(super) is_unanswered: bool,
-    /// For a sleep or wait, when the run first started it, if a *drain* has since removed that step while moving the
-    /// run to another version of its pack. The step keeps its due time by counting from then.
+    /// For a sleep or wait, when the run first started it, if a drain has since removed that step. The step keeps its
+    /// due time by counting from then.
     pub(super) first_started_at: Option<Timestamp>,
 }
 
@@ -77,8 +76,8 @@ impl Key {
 /// When a step's request is due, and where it waits in its lane.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Pacing {
-    /// At once. The lane, which is the destination's queue, ranks the request as if it had been due since `began_at`.
-    /// Older runs thus go first, and finish instead of all advancing together.
+    /// At once. The lane ranks the request as if it had been due since `began_at`. Older runs thus go first, and finish
+    /// instead of all advancing together.
     BySeniority { began_at: Timestamp },
     /// After a delay, behind everything that is due by then.
     Delayed {

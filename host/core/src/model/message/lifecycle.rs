@@ -1,7 +1,7 @@
 //! State machine of a single message.
 //!
-//! A host first *claims* a due message, which only reserves capacity in memory. *Publish Admission* is the durable
-//! record that the attempt is starting. An attempt is *uncertain* if the receiver may or may not have processed it.
+//! A host first *claims* a due message, which only reserves capacity in memory. Publish Admission then starts the
+//! attempt. An attempt is *uncertain* if the receiver may or may not have processed it.
 //!
 //! A message's *generation* counts its reschedules and *redrives*, in which an operator sends a dead (failed) message
 //! again. A claim or an outcome from an earlier generation has no effect.

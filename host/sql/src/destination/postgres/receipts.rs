@@ -1,8 +1,8 @@
 //! The SQL for the table of receipts in a destination's PostgreSQL database.
 //!
-//! A *receipt* records that a write has been applied, so that a retry does not repeat it. It belongs either to a whole
-//! call or, if it has a `key_count`, to the business key of one row, such as an order number. The table also has a
-//! permanent *mark* for each destination, whose absence shows that the table has been emptied.
+//! A receipt belongs either to a whole call or, if it has a `key_count`, to the business key of one row, such as an
+//! order number. The table also has a permanent mark for each destination, whose absence shows that the table has been
+//! emptied.
 //!
 //! Nothing here depends on the `search_path`, which the application may set.
 

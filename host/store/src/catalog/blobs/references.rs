@@ -1,10 +1,9 @@
 //! Keeps the blobs that one run passes to another, for as long as the receiver is retained (BLB-5).
 //!
-//! A *blob* is a large response body in the object store. It is normally deleted with the *group* of runs that has
-//! created it: a top-level run, its replays and all their descendants. A *successor* (the execution in which a flow
-//! continues with an empty journal) and a timer each begin a new group, so that a flow which continues forever does not
-//! keep all its blobs. The transaction that creates one calls [`add`] with its input. Only the pack knows what that
-//! JSON means, so a blob counts as passed on if its ID appears anywhere in it.
+//! A blob is normally deleted with the group of runs that has created it. A successor and a timer each begin a new
+//! group, so that a flow which continues forever does not keep all its blobs. The transaction that creates one calls
+//! [`add`] with its input. Only the pack knows what that JSON means, so a blob counts as passed on if its ID appears
+//! anywhere in it.
 
 use forebay_core::model::blob::mentioned_blobs;
 use forebay_core::model::ids::BlobId;
@@ -22,7 +21,7 @@ const OWNED: &str = "
     {join} tenant ON tenant.name = stored_blob.tenant AND tenant.deleted_at IS NULL";
 
 /// Deletes the references of a *holder*, the row that has the receiver's input. That is an Event, or for a timer its
-/// *action*, the delayed message that will start its run.
+/// action.
 pub(crate) const DELETE: &str = "DELETE FROM blob_reference WHERE holder_id IN {batch}";
 
 /// Makes the Event or action with the ID `holder` keep those of the tenant's blobs that `body` names.

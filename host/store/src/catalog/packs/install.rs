@@ -1,4 +1,4 @@
-//! Installs and activates generations (numbered versions of a pack), for the supervisor's rollouts.
+//! Installs and activates generations, for the supervisor's rollouts.
 //!
 //! A generation's WebAssembly component can exceed a server's packet limit, so it is stored first, in chunks that are
 //! addressed by its digest. This module also creates the rows of the configured tenants at startup.

@@ -1,8 +1,7 @@
 //! Stores the SQL statements that each generation of a pack declares for database destinations, and which of them an
 //! admin has approved (DST-1).
 //!
-//! A *generation* is one installed version of a pack. Its flows call these statements by name, to run them on the
-//! operator's own databases.
+//! A generation's flows call these statements by name, to run them on the operator's own databases.
 //!
 //! The supervisor writes the approvals during a rollout, and the publisher reads them before it runs a statement. They
 //! are stored as JSON apart from the manifest, so that the publisher needs no manifest parser. Only the approvals ever
@@ -91,7 +90,7 @@ impl Packs<'_> {
     /// Returns the statements of the generation with this `digest`.
     ///
     /// The caller caches the approvals, which must not outlive a database that loses them, as in a failover to a
-    /// lagging replica. The read is therefore *witnessed*: the host notices such a loss, and drops its caches.
+    /// lagging replica. The read is therefore witnessed, so the host drops its caches after such a loss.
     ///
     /// # Errors
     ///

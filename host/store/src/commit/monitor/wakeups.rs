@@ -37,7 +37,7 @@ pub(crate) enum Wakeup {
     Gates,
     /// The configuration that is stored in the database, such as a tenant or a credential, has changed.
     Resources,
-    /// The messages of this shard (a partition of the pending messages) have changed, which its owner must read.
+    /// The messages of this shard have changed, which its owner must read.
     Feed(ShardId),
 }
 

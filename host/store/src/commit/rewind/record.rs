@@ -1,8 +1,8 @@
 //! The record of rewinds and of the hold, and the interval that a rewind may have lost (REW-6 to REW-10).
 //!
-//! A host notices a [rewind](super) by its *witness*, the numbers of its own latest commits. The record tells operators
-//! in which interval events may have been lost, so that they can have them resent. It also says which work is on *hold*
-//! until an operator releases it, and which tokens and links are refused.
+//! A host notices a [rewind](super) by its witness. The record tells operators in which interval events may have been
+//! lost, so that they can have them resent. It also says which work is on hold until an operator releases it, and which
+//! tokens and links are refused.
 //!
 //! The record is one row of `resource`, the table of runtime configuration that every host already follows, so it needs
 //! no poll of its own.
@@ -60,7 +60,7 @@ const UNFINISHED_RUNS: &str = "
     SELECT count FROM work_item_counter WHERE work_type = {connector_event} AND state NOT IN ({done}, {dead})";
 
 /// Leaves out two kinds of rows. One that an operator has replayed is not the end of its run, which went on in the
-/// replay. A signal (an event that ends a run's wait) is stored with a finished row too, although it is not a run.
+/// replay. A signal is stored with a finished row too, although it is not a run.
 const FINISHED_RUNS: &str = "
     SELECT count(*) FROM (
         SELECT ordinal FROM work_item {index:work_item_retention}

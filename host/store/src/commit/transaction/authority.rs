@@ -4,7 +4,7 @@
 //! Writes such as `queue::materialize` therefore check again inside their transaction, against the `tenant` and
 //! `generation` rows, which are the *authority*.
 //!
-//! A *generation* is an installed version of a pack. Before retention deletes one, it *closes* it to new work (RET-9).
+//! Before retention deletes a generation, it *closes* it to new work (RET-9).
 
 use std::collections::{HashMap, HashSet};
 

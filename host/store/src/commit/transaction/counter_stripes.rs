@@ -5,9 +5,9 @@
 //! Every write connection has a stripe of its own, so no transaction waits for another's counter row. Stripes are not
 //! reused after a restart. To bound their number, a host that starts folds all of them into stripe 0.
 //!
-//! Each *generation* (installed version) of a pack has counters of its own, and claims read those of the whole pack, so
-//! every rollout would make them slower. Retention therefore folds the counters of inactive generations too, and
-//! removes those that are zero.
+//! Each generation of a pack has counters of its own, and claims read those of the whole pack, so every rollout would
+//! make them slower. Retention therefore folds the counters of inactive generations too, and removes those that are
+//! zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,8 +117,8 @@ async fn fold_work_items(connection: &mut Connection<'_>, generations: Generatio
     Ok(is_full)
 }
 
-/// Removes the usage counters of those `notifiers` whose last message this transaction deletes. A *notifier* is the
-/// reserved tenant that owns the notifications about a real one. It is never erased, so nothing else would remove them.
+/// Removes the usage counters of those `notifiers` whose last message this transaction deletes. A notifier is never
+/// erased, so nothing else would remove them.
 pub(crate) async fn remove_emptied(tx: &mut Transaction<'_>, notifiers: BTreeSet<TenantName>) -> Result<(), SqlError> {
     if notifiers.is_empty() {
         return Ok(());

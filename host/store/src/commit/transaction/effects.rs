@@ -3,9 +3,6 @@
 //!
 //! Requests only record such *effects* here. `flows::runs` carries them out afterwards, for the whole group at once.
 //! One kind is a *wind-down*: ending the steps that are still outstanding when their run ends or is cancelled.
-//!
-//! A *step* is an operation that the host carries out for a run, such as a request, a sleep or a wait. A *signal* is an
-//! event that ends one such wait.
 
 use std::collections::HashMap;
 
@@ -29,8 +26,8 @@ pub(crate) const LAST_STEPS: &str = "
 pub(crate) struct Effects {
     /// The effects of steps, each with its locked run.
     pub(crate) steps: Vec<(WorkItemId, Effect)>,
-    /// For each run that has a step on its pack's stored records, the *apps* (providers) that the pack uses. The step
-    /// is refused if the tenant has since replaced the account under which the run began (APP-26).
+    /// For each run that has a step on its pack's stored records, the apps that the pack uses. The step is refused if
+    /// the tenant has since replaced the account under which the run began (APP-26).
     pub(crate) pack_apps: HashMap<WorkItemId, Vec<CredentialName>>,
     /// Signals whose Events have been inserted.
     pub(crate) signals: Vec<NewSignal>,
@@ -74,8 +71,8 @@ pub(crate) enum Ending {
     Cancelled,
     /// It was cancelled by force, which spares no step and also drops the requests in flight.
     Forced,
-    /// The descendants of its *chain* (the run and the successors in which its flow has continued) are being cancelled,
-    /// except for the children that are compensating for a cancellation.
+    /// The descendants of its chain are being cancelled, except for the children that are compensating for a
+    /// cancellation.
     DescendantsCancelled,
     /// They are all being cancelled by force.
     DescendantsForced,

@@ -1,8 +1,8 @@
 //! New messages that a transaction has accepted but not stored yet.
 //!
-//! A message is an outgoing request that the host queues and delivers. [`EmittedMessage`]s come from the results of
-//! runs, from the send API, and from requests that a run has sent without queueing them and that now need a row after
-//! all. `delivery::messages::outbox` inserts them in batches, before the same transaction commits.
+//! [`EmittedMessage`]s come from the results of runs, from the send API, and from requests that a run has sent without
+//! queueing them and that now need a row after all. `delivery::messages::outbox` inserts them in batches, before the
+//! same transaction commits.
 
 use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::account::AccountStamp;
@@ -28,9 +28,9 @@ pub(crate) struct EmittedMessage {
     /// Priority of the emitting run. If the message is a timer, the run that it starts inherits this.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
-    /// Set if a run has already begun to send this request without queueing it (a *direct attempt*). The message is
-    /// then stored as being in flight. The value identifies the host's lease on a shard of the messages under which the
-    /// attempt began. Its outcome must name the same one.
+    /// Set if a run has already begun a direct attempt of this request. The message is then stored as being in flight.
+    /// The value identifies the host's lease on a shard of the messages under which the attempt began. Its outcome must
+    /// name the same one.
     pub(crate) admitted_in: Option<ShardEpoch>,
     pub(crate) now: Timestamp,
 }

@@ -1,8 +1,7 @@
 //! Collects the feed entries that a transaction appends, so that the writer can pass them on after the commit.
 //!
-//! Pending messages are partitioned into shards, and a shard's *feed* is the numbered sequence of changes to its
-//! messages. The host that owns the shard applies the feed to its index. If that is this host, it gets the new entries
-//! from here and need not read them back from the database.
+//! The host that owns a shard applies its feed to its index. If that is this host, it gets the new entries from here
+//! and need not read them back from the database.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,5 @@
-//! Collects the *notifications* of a transaction: the messages in which Forebay tells the user's application that a run
-//! has ended or a connection has changed. `delivery::messages::notifications` stores them before the same transaction
-//! commits.
+//! Collects the notifications of a transaction. `delivery::messages::notifications` stores them before the same
+//! transaction commits.
 //!
 //! Invariant: without a destination nothing is collected, so the transaction executes no further statement.
 
@@ -35,8 +34,8 @@ impl PendingNotifications {
         }
     }
 
-    /// Adds the notification of a change to a *resource*, the versioned document in which a connection is stored.
-    /// `version` is the one that the change has got.
+    /// Adds the notification of a change to the resource in which a connection is stored. `version` is the one that the
+    /// change has got.
     pub(crate) fn add(&mut self, notification: Notification, version: u64) {
         if self.is_enabled() {
             // Versions are used again if the database loses its latest commits, so one alone does not identify a

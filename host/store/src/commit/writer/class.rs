@@ -9,16 +9,14 @@ use strum::{IntoStaticStr, VariantArray};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum WriteClass {
-    /// Leases, heartbeats and the *gates* that pause or close queues of messages: what a host needs to keep its work or
-    /// to stop it.
+    /// Leases, heartbeats and gates: what a host needs to keep its work or to stop it.
     Lease,
     /// The outcomes of attempts to send messages, and the expiry of messages.
     Outcome,
-    /// Numbering new messages in the *feed* of changes from which the sending host learns of them. Also the reads whose
-    /// results a host caches. Those run in a write transaction, so that the host notices if the database loses what was
-    /// read (`Store::read_witnessed`).
+    /// Numbering new messages in their shard's feed. Also the reads whose results a host caches. Those run in a write
+    /// transaction, so that the host notices if the database loses what was read (`Store::read_witnessed`).
     Feed,
-    /// Publish Admission: the record that an attempt to send a message is starting.
+    /// Publish Admission.
     Admission,
     /// The results of executions.
     Finish,
@@ -44,8 +42,7 @@ impl WriteClass {
         if matches!(self, Self::Intake | Self::Finish) { writers.max(1) } else { 1 }
     }
 
-    /// Returns `true` if the class may insert rows that need *ordinals*, the integer keys that the host allocates
-    /// itself.
+    /// Returns `true` if the class may insert rows that need ordinals.
     pub(super) fn needs_ordinals(self) -> bool {
         !matches!(self, Self::Lease | Self::Feed | Self::Admission)
     }

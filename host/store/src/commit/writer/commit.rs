@@ -1,5 +1,5 @@
-//! Commits a *group*, the requests that a writer task has collected for one transaction. It retries on conflicts, and
-//! isolates requests that fail so that the others still succeed.
+//! Commits a group of requests in one transaction. It retries on conflicts, and isolates requests that fail so that the
+//! others still succeed.
 //!
 //! - **Conflict:** one retry resolves an ordinary race. If it conflicts too, the group is split until the conflicting
 //!   requests are alone. They are retried after the others, up to an attempt limit and a deadline.
@@ -231,8 +231,8 @@ impl Task {
             durability.check()?;
         }
         let witness = self.deps.witness.clone();
-        // The *witness* is the numbers of this host's latest commits. Once the database is known to have lost one, as
-        // in a failover to a lagging replica, the host's state is wrong and it must write nothing more.
+        // Once the database is known to have lost a commit of this host, as in a failover to a lagging replica, the
+        // host's state is wrong and it must write nothing more.
         witness.witness.check()?;
         let sync_failure = self.deps.sync_failure.clone();
         let conn = self.connect().await?;

@@ -1,7 +1,7 @@
 //! The database connection of one writer task, for SQLite or a server, and the state that is cached with it.
 //!
-//! That state is the allocator of *ordinals*, the integer keys of new rows, and the tenants and generations that are
-//! known to exist ([`Authority`]). A task that reconnects after a failure starts with an empty cache.
+//! That state is the allocator of ordinals, and the tenants and generations that are known to exist ([`Authority`]). A
+//! task that reconnects after a failure starts with an empty cache.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -55,12 +55,11 @@ const FEED_UPDATES_MAX: usize = 16;
 pub(crate) struct Notifiers {
     /// Signalled when work may have become claimable.
     pub(crate) work: Arc<WorkSignals>,
-    /// Updates of each shard's feed. A *shard* is a partition of the pending messages, and its *feed* is the sequence
-    /// of changes to them, which the host that owns the shard follows.
+    /// Updates of each shard's feed.
     pub(crate) feeds: Arc<[broadcast::Sender<FeedUpdate>]>,
-    /// Signalled when a *gate* has changed, which says if a queue of messages is open, paused or closed.
+    /// Signalled when a gate has changed.
     pub(crate) gates: watch::Sender<u64>,
-    /// Signalled when a *resource* has changed, which is a document of the configuration that all hosts cache.
+    /// Signalled when a resource has changed.
     pub(crate) resources: watch::Sender<u64>,
     /// The live hosts, as of this host's latest heartbeat.
     pub(crate) hosts: watch::Sender<Vec<HostId>>,
@@ -141,8 +140,8 @@ impl Notifiers {
 /// The [`Notifiers`] to signal when a transaction commits.
 #[derive(Debug)]
 pub(crate) struct Changes {
-    /// The commit to add to the store's *witness*, the commit numbers by which the host notices that the database has
-    /// lost some. It is added only once it is durable, so that a power failure does not look like such a loss.
+    /// The commit to add to the store's witness. It is added only once it is durable, so that a power failure does not
+    /// look like a rewind.
     pub(crate) commit: Option<PendingCommit>,
     /// Whether the transaction wrote more than the upkeep that an idle host does too, such as heartbeats. If so, the
     /// services that have slowed down their polls speed up again.

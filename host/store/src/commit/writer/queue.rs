@@ -1,8 +1,8 @@
 //! The writer's bounded queues, one per [`WriteClass`], and how their requests form groups.
 //!
-//! A *group* is the requests that share one transaction, normally whatever has arrived during the previous commit. It
-//! waits for more only if all of its requests allow that. Only the results of runs do, while flows are queueing for the
-//! CPU. A short wait then leaves no core idle, and saves commits (see `executor::finish`).
+//! A group is normally whatever has arrived during the previous commit. It waits for more only if all of its requests
+//! allow that. Only the results of runs do, while flows are queueing for the CPU. A short wait then leaves no core
+//! idle, and saves commits (see `executor::finish`).
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};

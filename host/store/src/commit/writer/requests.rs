@@ -4,8 +4,8 @@
 //! batch, and [`Group::apply`] passes each batch to the module that has its SQL, so that many requests share a few
 //! statements.
 //!
-//! Many requests concern outgoing messages. Those are partitioned into *shards*, each leased by one host, its *owner*.
-//! A new message is *sequenced*, or numbered, in its shard's *feed* of changes, from which the owner learns of it. The
+//! Many requests concern outgoing messages. Those are partitioned into shards, each leased by one host, its *owner*. A
+//! new message is *sequenced*, or numbered, in its shard's *feed* of changes, from which the owner learns of it. The
 //! owner records an *admission* before each attempt to send it, and an *outcome* afterwards. A *finish* is the result
 //! of executing a run, and can emit messages.
 
@@ -234,8 +234,8 @@ impl Request {
         }
     }
 
-    /// Returns the approximate number of rows affected. It also bounds how many *ordinals* (integer keys of new rows)
-    /// the request may allocate, because the writer reserves those before the transaction.
+    /// Returns the approximate number of rows affected. It also bounds how many ordinals the request may allocate,
+    /// because the writer reserves those before the transaction.
     pub(super) fn rows(&self) -> usize {
         match self {
             Self::Shard(..) | Self::Heartbeat(..) | Self::Checkpoint(..) => 1,
@@ -320,7 +320,7 @@ impl Group {
         tx.inspections +=
             self.claims.results.iter().filter(|claimed| claimed.as_ref().is_ok_and(Vec::is_empty)).count();
         // The application is notified of runs that end, so this follows the claims. Even a claim can end a run, by
-        // finding that a legacy worker (an older program that can claim the same events) has given it up.
+        // finding that a legacy worker has given it up.
         notifications::store(tx, &mut shards).await?;
         tx.uses_shards = shards.is_loaded();
         // No query may follow. These writes are buffered until the commit, and a query would send them earlier. A host
@@ -362,8 +362,8 @@ impl Group {
         shards: &mut ShardSet,
         retry: RetryMode,
     ) -> Result<(), SqlError> {
-        // A *direct attempt* is a run's request that was sent without being queued as a message. One that has ended
-        // without a response becomes a message here, and `direct` has the outcomes to record for such messages.
+        // A direct attempt that has ended without a response becomes a message here, and `direct` has the outcomes to
+        // record for such messages.
         let direct = direct::end(tx, shards, self.direct_outcomes.requests(retry)).await?;
         self.direct_outcomes.results = vec![Ok(()); self.direct_outcomes.callers.len()];
         let mut ids = self.message_ids();

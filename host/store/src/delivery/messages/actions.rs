@@ -4,10 +4,6 @@
 //! terminal and calls [`hand_off`], which creates the WorkItem that runs the timer's flow. The executor then loads the
 //! action as that run's input. The run belongs to the same Event as the run that has set the timer.
 //!
-//! A pack's *generation* is one installed version of it. An operator can activate another, or *drain* a generation,
-//! which moves its unfinished work to another. A *source* is the object that an Event is about, and its *ordering lane*
-//! is the queue in which its runs execute one after another.
-//!
 //! Invariants:
 //! - The message becomes terminal in the same transaction that creates its WorkItem. A handoff is therefore never
 //!   uncertain and can always be retried.

@@ -21,10 +21,10 @@ pub(super) struct FailedAttempt {
     /// Number of the message's attempts that were logged before it. That can be fewer than have failed, because a
     /// tenant that is far over its storage quota gets only the first one logged.
     pub(super) index: u32,
-    /// Starts at 1. Unlike the message's own attempt number, it also counts *refunded* attempts (those that do not
-    /// count towards the retry limit), and does not start again when an operator resends the message.
+    /// Starts at 1. Unlike the message's own attempt number, it also counts refunded attempts, and does not start again
+    /// when an operator resends the message.
     pub(super) number: u32,
-    /// Time of the Publish Admission, the durable record that the attempt was starting.
+    /// Time of the Publish Admission.
     pub(super) started_at: Timestamp,
     pub(super) status: Option<u16>,
     pub(super) error: Option<String>,

@@ -1,5 +1,4 @@
-//! Reads a shard's *feed*: its message rows in the order of their sequence number, `seq`. A shard is a partition of the
-//! pending messages, which one host at a time owns and sends.
+//! Reads a shard's *feed*: its message rows in the order of their sequence number, `seq`.
 //!
 //! The host that owns the shard follows the feed with a cursor, to keep its local index of pending messages up to date.
 //! `seq` is allocated from the shard's row in the transaction that stores it, so sequence order equals commit order. On
@@ -59,8 +58,7 @@ impl Messages<'_> {
     /// On a server, this first moves up to `rows_max` messages from the outbox to the end of the feed. If more remain,
     /// the feed's subscribers are notified, so that they read again.
     ///
-    /// The read is *witnessed*: the host notices if the database later loses the commits that it has seen, as in a
-    /// failover. Otherwise the index could keep messages that no longer exist.
+    /// The read is witnessed. Otherwise the index could keep messages that no longer exist.
     ///
     /// # Errors
     ///

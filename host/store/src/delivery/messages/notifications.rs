@@ -5,10 +5,6 @@
 //! a reserved owner such as `_acme`. It therefore has a queue (Destination Lane) and a usage counter of its own, and is
 //! unaffected by the tenant's API tokens, state, quota and erasure.
 //!
-//! The *application* is the operator's own program that uses Forebay's API. A *connection* records that a tenant has
-//! connected its account at a provider. A run can consist of several WorkItems, its *chain*, because a flow can
-//! continue in a new one and an operator can *replay* a failed one.
-//!
 //! Invariants:
 //! - A notification is stored by the transaction that commits its change, and its ID derives from that change (NTF-1).
 //! - Nothing here refuses a change. If the tenant has too many undelivered notifications, the new one is dropped, and

@@ -1,14 +1,12 @@
 //! The transactional outbox: stores new messages in the transaction that causes them, such as the finish of a WorkItem.
 //!
-//! The writer calls [`emit`] with the messages that the transaction has collected. Each is assigned to a shard, a
-//! partition of the pending messages that one host owns and sends. It is appended to that shard's *feed*, the numbered
-//! sequence that the owner follows. On SQLite it gets its number at once. On a server, numbering would serialize the
+//! The writer calls [`emit`] with the messages that the transaction has collected. Each is assigned to a shard. It is
+//! appended to that shard's feed. On SQLite it gets its number at once. On a server, numbering would serialize the
 //! transactions of all hosts, so the message gets a placeholder and the owner numbers it later (see `sequencer`).
 //!
-//! A message can carry a *step*, which is a request or a timer that a flow waits for, or be an *action*, which starts a
-//! run when it is due. A step's first attempt can be *direct*, which means that it is sent without a message. If such a
-//! step needs a message after all, `admitted_in` has the shard and the lease epoch of that attempt, and the message is
-//! stored with its first attempt already in flight.
+//! A message can carry a step, or be an action. A step's first attempt can be direct. If such a step needs a message
+//! after all, `admitted_in` has the shard and the lease epoch of that attempt, and the message is stored with its first
+//! attempt already in flight.
 //!
 //! Message ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
 

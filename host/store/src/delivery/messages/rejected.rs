@@ -1,9 +1,9 @@
 //! Finds the messages that wait for a retry because a destination rejected their credential, and makes them due
 //! (CRD-23).
 //!
-//! Such a message stores the *fingerprint* (a hash) of the rejected credential. The host that owns its shard, a
-//! partition of the pending messages, compares that with the credential's current fingerprint. If the credential has
-//! been replaced, it retries the message at once instead of waiting for the backoff.
+//! Such a message stores the fingerprint of the rejected credential. The host that owns its shard compares that with
+//! the credential's current fingerprint. If the credential has been replaced, it retries the message at once instead of
+//! waiting for the backoff.
 //!
 //! Many messages can share a fingerprint. They are therefore read in the order of their fingerprints, which lets the
 //! caller skip all those whose credential is still the same.

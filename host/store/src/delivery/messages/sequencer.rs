@@ -1,6 +1,4 @@
-//! Gives messages their sequence number in a shard's *feed*, the ordered list of changes that the shard's owner
-//! follows. A shard is a partition of the pending messages, which one host at a time owns. The owner builds a local
-//! *index* of them from the feed.
+//! Gives messages their sequence number in a shard's feed. The shard's owner builds its index from the feed.
 //!
 //! Sequence order must equal commit order, so transactions that allocate from one shard run one at a time. That costs
 //! SQLite's single writer nothing, and it numbers messages as it stores them. On a server, it would serialize all
@@ -8,8 +6,8 @@
 //! reads the feed.
 //!
 //! A message has two numbers. Its `seq` is its place in the feed, and is renewed by each command that changes it. Its
-//! *position* (`lane_seq`) is its place in its lane, the queue of its tenant and destination. That is the `seq` with
-//! which it entered the lane. A message that is scheduled anew gets a new *generation*, and enters the lane again.
+//! *position* (`lane_seq`) is its place in its lane. That is the `seq` with which it entered the lane. A message that
+//! is scheduled anew gets a new *generation*, and enters the lane again.
 //!
 //! Invariants:
 //! - If one transaction commits before another starts, its messages come first. The server generates the outbox ids, so

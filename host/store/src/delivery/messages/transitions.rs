@@ -3,13 +3,9 @@
 //! A transaction loads all affected rows once into a [`MessageSet`], applies each request to them in memory, and writes
 //! the changes back with a compare-and-swap on the values that it loaded.
 //!
-//! *Admission* is the durable record that an attempt is starting. It needs the lease on the message's shard (a
-//! partition of the pending messages), whose *epoch* is the fencing token. A message's *generation* increases when it
-//! is scheduled anew, which makes earlier claims stale. A message may carry a run's *step* (a request or timer that its
-//! flow waits for), or be an *action*: a flow's timer, which starts a run. A command *resequences* a message: it
-//! appears again in the feed of changes that its shard's owner follows. A *lane* is the queue of one tenant's messages
-//! to one destination. An attempt is *uncertain* if the receiver may or may not have processed it, and *direct* if a
-//! step was sent at once, before it had a message.
+//! Publish Admission needs the lease on the message's shard, whose epoch is the fencing token. A message's *generation*
+//! increases when it is scheduled anew, which makes earlier claims stale. A message may carry a run's step, or be an
+//! action. A command *resequences* a message: it appears again in its shard's feed.
 //!
 //! | from | to | trigger |
 //! |---|---|---|

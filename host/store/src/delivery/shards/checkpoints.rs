@@ -1,6 +1,4 @@
-//! The catalog of valid checkpoints. A checkpoint is a copy of the local index that a shard's owner keeps of its
-//! pending messages, from which the next owner can start instead of reading them all. A shard is a partition of the
-//! pending messages, which one host at a time owns under a lease.
+//! The catalog of valid checkpoints.
 //!
 //! The checkpoint data lives in an object store, which former owners of a shard may still be writing to. A checkpoint
 //! is only valid once the current owner has recorded it here under its lease. The recorded digest covers all its data.

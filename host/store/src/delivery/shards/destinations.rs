@@ -81,8 +81,7 @@ impl Destinations<'_> {
         self.store.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
 
-    /// Like [`Destinations::list`] for the shared ones, but *witnessed*: the host notices if the database later loses
-    /// the commits that it has seen, as in a failover. The caller may therefore cache the result.
+    /// Like [`Destinations::list`] for the shared ones, but witnessed. The caller may therefore cache the result.
     ///
     /// # Errors
     ///
@@ -94,9 +93,6 @@ impl Destinations<'_> {
 
     /// Counts a destination's direct attempts and non-terminal messages. There is no index by destination, so this scans
     /// all non-terminal messages of the shards that it can use, up to a limit.
-    ///
-    /// A *direct attempt* is a flow's request that is being sent without having been queued as a message. A *shard* is
-    /// a partition of the pending messages.
     ///
     /// # Errors
     ///

@@ -1,7 +1,6 @@
-//! Stores what stops a Destination Lane, the queue of one tenant's messages to one destination, on all hosts at once.
+//! Stores what stops a Destination Lane on all hosts at once.
 //!
-//! A *gate* says whether the lane is open, paused or closed. An operator or the owning tenant sets it. A *backoff* is a
-//! temporary pause that the destination has asked for.
+//! A *gate* says whether the lane is open, paused or closed. An operator or the owning tenant sets it.
 //!
 //! Only paused and closed gates and recent backoffs have rows. Every change increments one version number, which each
 //! host polls. It reads all rows again when that has changed.
@@ -119,8 +118,7 @@ impl Destinations<'_> {
             .await
     }
 
-    /// Like [`Destinations::gates`], but *witnessed*: the host notices if the database later loses the commits that it
-    /// has seen, as in a failover. The caller may therefore cache the result.
+    /// Like [`Destinations::gates`], but witnessed. The caller may therefore cache the result.
     ///
     /// Also returns the version. It is read before the gates, so a change in between causes another reload instead of
     /// being missed.

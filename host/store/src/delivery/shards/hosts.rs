@@ -1,15 +1,12 @@
-//! Heartbeats: the one periodic write of a host, from which the hosts learn how to divide the shards. A shard is a
-//! partition of the pending messages, which one host at a time leases and sends. The *timeline* is the component that
-//! does so, and an *epoch* identifies one acquisition of a shard.
+//! Heartbeats: the one periodic write of a host, from which the hosts learn how to divide the shards.
 //!
 //! A heartbeat renews the host's shard leases, keeps it in the list of live hosts and returns that list as a
-//! [`Membership`]. On a server it is also the store's *beat*, the regular write by which a host notices lost commits
-//! and other hosts' activity (see `commit::rewind` and `commit::activity`).
+//! [`Membership`]. On a server it is also the store's beat (see `commit::rewind` and `commit::activity`).
 //!
 //! It also tells the other hosts what only this one knows: whether it has seen the database's clock jump, why its lanes
-//! (queues of one tenant's messages to one destination) wait, and its *live epochs*. Those are the shard leases, past
-//! or present, under which it may still have attempts in flight. A shard's new owner leaves such attempts to this host
-//! instead of *recovering* them, which would record their outcomes as unknown.
+//! wait, and its *live epochs*. Those are the shard leases, past or present, under which it may still have attempts in
+//! flight. A shard's new owner leaves such attempts to this host instead of *recovering* them, which would record their
+//! outcomes as unknown.
 //!
 //! A host does not believe a jump of the clock at once. While the jump is *pending*, its *trusted* time continues from
 //! before it, and differs from the time that the clock *shows*.

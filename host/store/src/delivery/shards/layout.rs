@@ -1,6 +1,5 @@
-//! The single row of `shard_layout`, which has the number of shards that all hosts must agree on. Shards are the
-//! partitions of the pending messages. A message's shard is a hash modulo that number, so a host with another number
-//! would store messages in the wrong shards.
+//! The single row of `shard_layout`, which has the number of shards that all hosts must agree on. A message's shard is
+//! a hash modulo that number, so a host with another number would store messages in the wrong shards.
 //!
 //! A store reads it when it opens, and its transactions [`verify`] that it has not changed. Two offline commands use
 //! the row to keep hosts out. `operations::maintenance::resize` sets `resizing` while it changes the number. A *move*,

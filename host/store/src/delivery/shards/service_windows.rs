@@ -1,10 +1,8 @@
 //! Stores service windows: measurements of how long Destination Lanes with due messages had to wait to be served
-//! (DRR-3). A Destination Lane is the queue of one tenant's messages to one destination, and belongs to a shard, a
-//! partition of the pending messages that one host owns.
+//! (DRR-3).
 //!
 //! The owner of a shard records, for each period, the longest waits and the host's load. Operators read the worst
-//! windows. A *breach* is a window in which a wait exceeded its bound in the [`Envelope`], which states the waits that
-//! the host promises under a given load.
+//! windows.
 //!
 //! There are two kinds of wait. *Discovery* lasts from when a message is due until its lane joins the rotation of lanes
 //! that the shard serves. A *service gap* lasts from then, or from the lane's previous turn, until the start of its

@@ -1,8 +1,8 @@
 //! Withdrawals: a host that cannot open a shard temporarily leaves it to other hosts.
 //!
-//! A shard is a partition of the pending messages, whose owner keeps an index of them on its disk. All hosts compute
-//! the same *placement* of shards on the live hosts. Without a withdrawal, a host with a full disk, for example, would
-//! keep being given a shard that it cannot serve.
+//! A shard's owner keeps an index of its messages on its disk. All hosts compute the same *placement* of shards on the
+//! live hosts. Without a withdrawal, a host with a full disk, for example, would keep being given a shard that it
+//! cannot serve.
 //!
 //! A withdrawal neither grants nor revokes a lease. It is visible to all hosts and only affects shard placement.
 

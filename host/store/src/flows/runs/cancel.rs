@@ -40,8 +40,8 @@ const REQUEST: &str = "
         epoch = epoch + 1, attempt = greatest(attempt - :refund, 0)
     FROM {batch} WHERE ordinal = :ordinal AND state = :state";
 
-/// Also takes the run out of its *ordering lanes*, the queues in which runs execute one after another. `blockers` and
-/// `projection_active_key` describe its place in those, and are cleared with them.
+/// Also takes the run out of its ordering lanes. `blockers` and `projection_active_key` describe its place in those,
+/// and are cleared with them.
 const END: &str = "
     UPDATE work_item {index:PRIMARY}
     SET cancellation = {cancellation_completed}, state = {done}, conclusion = {conclusion_cancelled},
@@ -76,8 +76,7 @@ pub enum CancelRunOutcome {
     Cancelling,
     /// The run has already ended, and so have its descendants.
     TooLate,
-    /// A *legacy worker* holds the run's Event, or has finished it, so this host cannot stop it. That is an external
-    /// program which processes the same Events while they are being migrated to a pack.
+    /// A legacy worker holds the run's Event, or has finished it, so this host cannot stop it.
     Fenced,
     /// The run does not exist.
     NotFound,
@@ -92,14 +91,13 @@ row_struct! {
         lanes: LaneIds,
         epoch: u32,
         cancellation: Cancellation,
-        /// Whether it is a *mirror*: a run whose Event a legacy worker can also claim.
+        /// Whether it is a mirror.
         is_mirror: bool,
         journal_bytes: u64,
     }
 }
 
-/// Cancels exactly these runs. It affects neither their successors (the runs that they have continued as) nor their
-/// descendants.
+/// Cancels exactly these runs. It affects neither their successors nor their descendants.
 pub(super) async fn apply(
     tx: &mut Transaction<'_>,
     ids: Vec<WorkItemId>,

@@ -1,8 +1,7 @@
 //! Starts child runs, and reports their ends to their parents (CHD-1).
 //!
-//! `runs` calls this in the transaction that stores the parent's step. It also starts *successors*, in which a flow
-//! continues with an empty journal. A *chain* is a run with its successors, and a *family* is a chain with all its
-//! descendants, whose number is limited here.
+//! `runs` calls this in the transaction that stores the parent's step. It also starts successors. The number of a
+//! family's descendants is limited here.
 //!
 //! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. An operator can *replay* a failed
 //! run, which creates a new WorkItem that inherits its steps. The replay of a parent therefore finds the child that the
@@ -46,8 +45,7 @@ const SET_COUNTS: &str = "
     UPDATE work_item {index:work_item_id} SET family_size = :family_size, live_descendants = :live_descendants
     FROM {batch} WHERE id = :id";
 
-/// Selects what decides the *ordering lanes* of a run, the queues in which the runs of a route or of a source key
-/// execute one after another. `original` is the first WorkItem of its Event.
+/// Selects what decides the ordering lanes of a run. `original` is the first WorkItem of its Event.
 const ORDERINGS: &str = "
     SELECT work_item.id, work_item.action IS NOT NULL AS is_timer, {event_ordering}
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id

@@ -1,10 +1,8 @@
-//! Counts and cancels the unfinished descendants of a *chain*, which is a run with the successors that it has continued
-//! as (CHD-2, CAN-3). A run's *ancestry* lists the chains above it, from the root down. Its `shielded_depth` is the
-//! number of those for which it is part of a compensation, and which can therefore cancel it only by force.
+//! Counts and cancels the unfinished descendants of a chain (CHD-2, CAN-3). A run's `shielded_depth` is the number of
+//! its ancestors for which it is part of a compensation, and which can therefore cancel it only by force.
 //!
-//! A *compensation* is the work with which a cancelled flow undoes what it has done. An ordinary cancellation is only
-//! requested of a run that has something to undo, which then goes on in order to compensate. A forced one ends it at
-//! once.
+//! An ordinary cancellation is only requested of a run that has something to undo, which then goes on in order to
+//! compensate. A forced one ends it at once.
 //!
 //! The descendants are one range of the index `work_item_descendants`, which is sorted by ancestry, so that a parent
 //! precedes its children. Nothing here depends on the finished runs in between, which retention may have deleted.
@@ -95,8 +93,8 @@ impl Reach {
     }
 }
 
-/// Returns the number of unfinished descendants in a *family*, which is a chain without ancestors and everything below
-/// it. That number is limited, and is checked when a child is started.
+/// Returns the number of unfinished descendants in a family. That number is limited, and is checked when a child is
+/// started.
 pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Result<u32, SqlError> {
     let Range { start, end } = Ancestry::default().below(family).key_range();
     tx.connection.query_one(query!(COUNT, start, end)).await

@@ -1,8 +1,6 @@
 //! Finds the run that a request refers to: by its Event, by the ID of its chain, or by a callback URL.
 //!
-//! Users know a run by the ID of its first WorkItem. Its *chain* also has the successors that it has continued as, and
-//! an operator's replays of those that have failed. A *callback URL* is one that a flow has created, so that an outside
-//! service can send it a signal.
+//! Users know a run by the ID of its first WorkItem.
 
 use std::collections::{BTreeSet, HashMap};
 

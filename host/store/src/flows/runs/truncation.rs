@@ -1,14 +1,12 @@
 //! Removes the end of an unfinished run's journal, so that other code can go on from there (GEN-4).
 //!
-//! `queue::moves` calls this when a *drain* moves a run to another generation (version) of its pack, whose code matches
-//! only a prefix of the journal. The rest is the *tail*, whose work the new code does again. Unless the operator allows
-//! repeats, it is removed only if it has no write that may have taken effect, and no race with a timer that could end
-//! differently the second time.
+//! `queue::moves` calls this when a drain moves a run to a generation whose code matches only a prefix of the journal.
+//! The rest is the *tail*, whose work the new code does again. Unless the operator allows repeats, it is removed only
+//! if it has no write that may have taken effect, and no race with a timer that could end differently the second time.
 //!
 //! Besides the steps, a journal records the order in which the flow has received their outcomes. A step's `completion`
 //! is its position in that order, and `started_after` is the number of outcomes that the flow had received when it
-//! started the step. Steps with the same `started_after` form a *segment*. A step is *withdrawn* if the flow has
-//! stopped waiting for it, as it does for the loser of a race.
+//! started the step. Steps with the same `started_after` form a segment.
 //!
 //! The run stays the same WorkItem, so it keeps its ID, its lanes, its family and its keys. The start times of the removed
 //! sleeps and waits are recorded, and apply if the new code starts them again.
@@ -60,7 +58,7 @@ const SEGMENTS: &str = "SELECT DISTINCT started_after FROM step WHERE work_item_
 /// The time that a run is given to repeat its steps, and so to win again a race that it has won.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
-/// A *wind-down* is background work that cancels steps of a run, for example after its flow has aborted a request.
+/// Whether the run has a wind-down, for example because its flow has aborted a request.
 const IS_WINDING_DOWN: &str = "SELECT EXISTS (SELECT 1 FROM wind_down WHERE work_item_id = :id)";
 
 const START_TIMES: &str = "SELECT start_times FROM flow_input WHERE work_item_id = :id";
@@ -263,8 +261,8 @@ async fn abandon_requests(tx: &mut Transaction<'_>, steps: &[Step], now: Timesta
     let requests = steps.iter().filter(|step| step.operation.request().is_some() && step.finished.is_none());
     let locks = Vec::from_iter(requests.map(|step| query!(TRY_LOCK_MESSAGE, id = step.message)));
     let expected = locks.len();
-    // A request that could be sent at once (a *direct attempt*) has no message, and is in flight. Like a message that
-    // another transaction has locked, it is missing from the result.
+    // A direct attempt has no message, and is in flight. Like a message that another transaction has locked, it is
+    // missing from the result.
     let locked: Vec<(MessageId, MessageState)> = tx.connection.query(locks).await?.all(columns!(id, state))?;
     if locked.len() < expected || locked.iter().any(|(_, state)| *state == MessageState::Publishing) {
         return Ok(false);

@@ -9,10 +9,10 @@
 //! | call | withdrawn | withdrawn | ends with its child | withdrawn |
 //!
 //! A run is `Finished` if its flow has returned or failed, and `DeadLettered` if an operator or a full journal has made
-//! it fail. A `Cancelled` run goes on, so that it can *compensate*, that is, undo its work. The steps that it starts
-//! for that are *shielded*, and are spared. A `Forced` cancellation ends the run at once. `Aborted` cancels a single
-//! request that the flow has given up. It and `Forced` also make the publisher, which sends the requests, drop the
-//! attempts in flight. Children go on, unless `descendants` cancels them.
+//! it fail. A `Cancelled` run goes on, so that it can compensate. The steps that it starts for that are shielded, and
+//! are spared. A `Forced` cancellation ends the run at once. `Aborted` cancels a single request that the flow has given
+//! up. It and `Forced` also make the publisher drop the attempts in flight. Children go on, unless `descendants`
+//! cancels them.
 //!
 //! A request or the timer of a step is normally a row of `message`, and is cancelled by cancelling that message.
 //!
@@ -55,8 +55,8 @@ const LOCK_RUN: &str = "
 /// ended, because they may still have a timer or hold a signal.
 ///
 /// A step is `inherited` if an operator's replay has copied it from the run that it replays. The message of such a
-/// request belongs to that run, and is left alone. `step.shard` is set while a request is in flight as a *direct
-/// attempt*, which was sent at once and has no message.
+/// request belongs to that run, and is left alone. `step.shard` is set while a request is in flight as a direct
+/// attempt.
 pub(crate) const STEPS: &str = "
     SELECT work_item_id, number, kind, message_id, is_shielded, finished_at IS NULL AS is_outstanding,
         signal_id IS NOT NULL AND completion IS NULL AS holds_signal,

@@ -85,7 +85,7 @@ const MISMATCHES: &str = "
 /// - A duplicate webhook counts only if its content differs from the Event's, because only then is it stored. A large
 ///   one continues in further parts, and counts once.
 /// - The *backlog* is the unfinished messages that no flow has emitted, which are those without an Event.
-/// - Blobs, which are response bodies in the object store, count until they are discarded.
+/// - Blobs count until they are discarded.
 /// - An audit entry outlives its tenant. `charged_to` has the creation time of the tenant that pays for it, so that a
 ///   later tenant of the same name does not.
 const USAGE: &str = "

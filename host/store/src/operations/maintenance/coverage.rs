@@ -1,14 +1,12 @@
 //! Detects and repairs *coverage gaps*: Events that have no WorkItem (their row in the queue), and so would never be
 //! processed.
 //!
-//! `forebay doctor` and `forebay migrate` scan all Events in windows of *ordinals*, their integer primary keys. Running
-//! hosts use the same queries incrementally, in `readiness`. A repair locks the same tenant, generation and Event rows
-//! as the transaction that stores a webhook, and acts on their latest versions, so it is safe to run while hosts are
-//! using the database.
+//! `forebay doctor` and `forebay migrate` scan all Events in windows of ordinals. Running hosts use the same queries
+//! incrementally, in `readiness`. A repair locks the same tenant, generation and Event rows as the transaction that
+//! stores a webhook, and acts on their latest versions, so it is safe to run while hosts are using the database.
 //!
-//! A *generation* is an installed version of a pack. An Event's *receipt*, the row of the webhook that it came in,
-//! names the generation that has admitted it. The new WorkItem follows the rules that this generation's manifest has
-//! for the Event's *route*, which is the URL at which it arrived.
+//! An Event's receipt names the generation that has admitted it. The new WorkItem follows the rules that this
+//! generation's manifest has for the Event's route.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -43,7 +41,7 @@ const REPAIR_EVENTS_MAX: usize = 500;
 /// Route settings needed to recreate a WorkItem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteRules {
-    /// Whether later events about the same object (their *source*) supersede earlier ones.
+    /// Whether later events of a source supersede earlier ones.
     pub coalescing: Coalescing,
     /// The priority of the route's runs, if it does not depend on the request.
     pub queue_class: QueueClass,
@@ -100,9 +98,8 @@ const MANIFEST: &str = "SELECT manifest FROM generation WHERE pack = :pack AND n
 
 const BOUNDS: &str = "SELECT min(ordinal) AS lowest, max(ordinal) AS highest FROM event";
 
-/// While a pack takes over from a *legacy worker*, an external program that processes the rows of `legacy_event`, some
-/// Events are left to that worker and deliberately have no WorkItem. They have `mirror = 'none'`, and are not repaired
-/// here.
+/// While a pack takes over from a legacy worker, some Events are left to that worker and deliberately have no WorkItem.
+/// They have `mirror = 'none'`, and are not repaired here.
 const GAP: &str = "
     SELECT event.ordinal, event.id FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
     WHERE event.ordinal >= :first AND event.ordinal < :end AND work_item.ordinal IS NULL

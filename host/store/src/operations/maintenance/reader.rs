@@ -25,7 +25,7 @@ impl Reader {
         })))
     }
 
-    /// Returns all resources, which are the configuration that is managed at run time, such as tenants and credentials.
+    /// Returns all resources.
     ///
     /// # Errors
     ///

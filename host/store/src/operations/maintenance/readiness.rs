@@ -1,9 +1,8 @@
 //! The checks that a running host makes before it claims a pack's runs. The supervisor repeats them on every tick.
 //!
-//! One checks the schema and the host's privileges. The other scans for *coverage gaps*, Events that have no WorkItem
-//! and so would never be processed. Each call scans one window of Event *ordinals*, which are their integer primary
-//! keys. A stored *watermark* says below which ordinal all Events have been checked, so that a restart does not scan
-//! them all again.
+//! One checks the schema and the host's privileges. The other scans for coverage gaps. Each call scans one window of
+//! Event ordinals. A stored *watermark* says below which ordinal all Events have been checked, so that a restart does
+//! not scan them all again.
 //!
 //! A check has three distinct outcomes: it passes, it confirms a problem (a critical [`Finding`]), or it fails to run. The
 //! last is an error and says nothing about the state of the database.

@@ -1,13 +1,11 @@
-//! Changes the number of shards (the partitions of the pending messages) while no host is running, for `forebay shard
-//! resize`.
+//! Changes the number of shards while no host is running, for `forebay shard resize`.
 //!
 //! The first transaction marks the layout as resizing, which keeps hosts out until the last one clears the mark. Every
 //! one in between is idempotent, so an interrupted resize can be repeated, even with another count.
 //!
-//! Each message that can still be sent is appended to the *feed* of its new shard, the sequence that the shard's owner
-//! reads, and gets a new `seq` there. It keeps `lane_seq`, its position in the queue of its tenant and destination (its
-//! Destination Lane). A new message's position is its `seq`, so all feeds are first advanced past every existing
-//! position, and later messages still sort after it.
+//! Each message that can still be sent is appended to the feed of its new shard, and gets a new `seq` there. It keeps
+//! `lane_seq`, its position in its Destination Lane. A new message's position is its `seq`, so all feeds are first
+//! advanced past every existing position, and later messages still sort after it.
 //!
 //! A run's request whose attempt began as it was stored has a negative `seq` and is in no feed. It moves without
 //! joining one, and its new owner recovers it like any attempt whose outcome was lost.
@@ -194,8 +192,7 @@ async fn move_page(
     Ok(last.map(|last| (last, count)))
 }
 
-/// Drops the surplus shards, and makes the next owner of each shard rebuild its *index*, the copy of the pending
-/// messages that it keeps outside the database.
+/// Drops the surplus shards, and makes the next owner of each shard rebuild its index.
 ///
 /// An index is rebuilt if it has not read its feed up to the *trim mark* in `shard_trim`, so that mark is put beyond
 /// anything that an index can have read. The checkpoints are saved copies of the old indexes. The withdrawals, which
@@ -204,8 +201,8 @@ fn finish(tx: &mut Transaction<'_>, shards: u16) {
     tx.connection.buffer([
         query!("DELETE FROM shard WHERE id >= :shards", shards),
         query!("UPDATE shard SET last_seq = last_seq + 1"),
-        // These steps are requests that were in flight without a message (*direct attempts*), and whose outcome is
-        // lost. The owner of shard 0 turns them into messages, each of which goes to its own shard.
+        // These steps were in flight as direct attempts, and their outcome is lost. The owner of shard 0 turns them
+        // into messages, each of which goes to its own shard.
         query!("UPDATE step SET shard = 0 WHERE shard > 0"),
         query!("DELETE FROM shard_trim"),
         query!("INSERT INTO shard_trim (shard, seq) SELECT id, last_seq FROM shard"),

@@ -4,8 +4,8 @@
 //! Events which may match it, and the loaded rows are then checked against all filters. An Event's ID begins with its
 //! time, so the ID serves as both the sort key and the cursor.
 //!
-//! An Event can have several runs, each with a WorkItem: its *original* one, an operator's *replays*, and those of the
-//! *timers* that its flow has set. A *signal* is an Event that starts no run, but ends a wait in another.
+//! An Event can have several runs, each with a WorkItem: its original one, an operator's replays, and those of the
+//! timers that its flow has set.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;

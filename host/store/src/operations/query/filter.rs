@@ -1,10 +1,9 @@
 //! The filters with which the admin API searches for Events, runs and messages. A row must match every field that is
 //! set.
 //!
-//! A run consists of one or more WorkItems (queue rows), since its flow can continue in a new one, and an operator can
-//! *replay* it. A *timer* that a flow sets starts another run of the same Event. An Event can have any number of those,
-//! so they are found only by the statuses that need attention. A *signal* is an Event that starts no run, but ends a
-//! wait in another.
+//! A run consists of one or more WorkItems, since its flow can continue in a new one, and an operator can replay it. A
+//! timer that a flow sets starts another run of the same Event. An Event can have any number of those, so they are
+//! found only by the statuses that need attention.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -34,8 +33,7 @@ pub struct EventFilter {
     pub until: Option<Timestamp>,
     /// Matches events of this type.
     pub event_type: Option<String>,
-    /// Matches the dedup key, the source key (which names the object that the event is about), or the idempotency key
-    /// of an event that came from the API.
+    /// Matches the dedup key, the source key, or the idempotency key of an event that came from the API.
     pub key: Option<String>,
     /// Lets `key` match only keys of this kind.
     pub key_kind: Option<KeyKind>,

@@ -75,7 +75,7 @@ pub struct EventDetail {
     pub duplicates: u64,
     /// Up to 16 variants, oldest first.
     pub variants: Vec<EventVariant>,
-    /// Set if the Event is a signal, which starts no run but ends a wait in another.
+    /// Set if the Event is a signal.
     pub signal: Option<Signal>,
     /// WorkItems, oldest first. Includes the newest 1,000 replays and actions.
     pub work_items: Vec<Execution>,
@@ -86,7 +86,7 @@ pub struct EventDetail {
 }
 
 row_struct! {
-    /// A message and what its shard (the partition of messages that one host schedules) knows of it, from one snapshot.
+    /// A message and what its shard knows of it, from one snapshot.
     #[derive(Debug, Clone)]
     pub struct StoredMessage {
         /// The message as users see it.
@@ -227,7 +227,7 @@ pub(crate) const WORK_ITEM: &str = "
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE work_item.id = :id";
 
-/// An Event's original WorkItems occupy a contiguous range of *ordinals* (primary keys), which derives from its own.
+/// An Event's original WorkItems occupy a contiguous range of ordinals, which derives from its own.
 pub(crate) const WORK_ITEMS_BY_EVENT: &str = "
     FROM event {join} work_item ON work_item.ordinal BETWEEN {event_items}
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal

@@ -2,9 +2,8 @@
 //! cannot.
 //!
 //! They follow the rules of a claim. A WorkItem must be due, must not have an unexpired lease, and must be the head of
-//! its *ordering lanes*, the queues of runs that execute one after another. A route can coalesce the events about one
-//! object into an active WorkItem and a queued one (a *projection*), of which only the active one counts. Exact
-//! statistics scan the tables. Cheap ones read the counters and a bounded part of the claim index.
+//! its ordering lanes. Of the two WorkItems of a projection, only the active one counts. Exact statistics scan the
+//! tables. Cheap ones read the counters and a bounded part of the claim index.
 //!
 //! A WorkItem is *held* if the host makes it wait, for example because its tenant is disabled. It is stored as delayed
 //! to a time that never comes (from `held_from` on), and is counted separately so that it does not look like a retry.
@@ -29,8 +28,8 @@ use crate::{StoreError, StoreTime};
 ///
 /// The `sort_key` column holds the due time of a delayed row and the lease expiry of a processing row.
 ///
-/// While a pack takes over from a *legacy worker*, an external program that processes the rows of `legacy_event`, the
-/// Events with `mirror = 'none'` are left to that worker. They have no WorkItem on purpose, and are not uncovered.
+/// While a pack takes over from a legacy worker, the Events with `mirror = 'none'` are left to that worker. They have
+/// no WorkItem on purpose, and are not uncovered.
 const EXACT: &str = "
     SELECT 'work_items' AS kind, state, conclusion AS variant, claimable, count(*) AS total FROM (
         SELECT state, conclusion, CASE

@@ -2,8 +2,7 @@
 //!
 //! This adapts a [`MessageFilter`] to the search in `scan`. Each filter becomes a [`Source`], an index that lists the
 //! messages which may match it, and the loaded rows are then checked against all filters. A message's ID has the time
-//! of its Event and not its own, so messages are sorted by their creation time and their *ordinal*, which is their
-//! integer primary key.
+//! of its Event and not its own, so messages are sorted by their creation time and their ordinal.
 
 use forebay_api::MessageSummary;
 use forebay_core::model::event::KeyKind;

@@ -8,7 +8,7 @@ use forebay_sql::{ReadBatch, columns, query};
 use crate::StoreError;
 use crate::handles::Queries;
 
-/// An Event's pack is in its receipt, the row of the webhook that it came in.
+/// An Event's pack is in its webhook's receipt.
 const EVENT_PACK: &str =
     "SELECT pack FROM event {join} receipt ON receipt.ordinal = event.receipt WHERE event.id = :id";
 

@@ -1,12 +1,11 @@
 //! Shows an operator the next WorkItems of a pack in the order in which they would be claimed, without claiming or
 //! locking them.
 //!
-//! The claim index has a separate range for each work type (an event's run or a timer's), generation (version of the
-//! pack), state and queue class (priority). [`Queries::peek`] reads the start of each range, and merges them in memory.
+//! The claim index has a separate range for each work type (an event's run or a timer's), generation, state and queue
+//! class. [`Queries::peek`] reads the start of each range, and merges them in memory.
 //!
-//! Runs that must execute one after another form an *ordering lane*. Only its first item is in the index. The others
-//! are *blocked*, and are merely counted. An item's `lane_ordinal` is its position there, which also approximates the
-//! order of arrival across lanes.
+//! Only the head of an ordering lane is in the index. The others are *blocked*, and are merely counted. An item's
+//! `lane_ordinal` is its position there, which also approximates the order of arrival across lanes.
 
 use forebay_api::{Queue, QueuedRun, RunStatus};
 use forebay_core::model::ids::WorkItemId;

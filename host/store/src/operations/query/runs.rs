@@ -82,7 +82,7 @@ const PAYLOADS: &str = "
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
 /// Selects an Event's original WorkItem if it is the latest of its chain, or with the commit in which it has continued.
-/// A *signal*, which is an Event that only ends a wait in another run, has a placeholder there and is left out.
+/// A signal has a placeholder there, and is left out.
 const ORIGINAL: &str = "
     SELECT work_item.id, continuation.stripe, continuation.number
     FROM {batch} {join} event {index:event_id} ON event.id = :id
@@ -237,9 +237,8 @@ impl RunStart {
 
     /// Returns `true` if an application could have started it: as an offered flow, or as the schedule of a connection.
     ///
-    /// An *application* is a client of the API, and with the role `send` it may see only such runs. The schedule of a
-    /// connection is one with an `app`, which ticks only for the tenants that have connected an account at that
-    /// provider.
+    /// With the role `send`, an application may see only such runs. The schedule of a connection is one with an `app`,
+    /// which ticks only for the tenants that have connected an account at that provider.
     pub fn is_offered(&self, offers: &[Arc<Offer>]) -> bool {
         let is_tick = matches!(self.origin, RunOrigin::Schedule | RunOrigin::Api)
             && offers.iter().any(|offer| self.falls_under(offer) && offer.schedules.contains(&self.flow));
@@ -255,7 +254,7 @@ row_struct! {
     /// The message of a step that a run waits for.
     #[derive(Debug, Clone)]
     pub struct PendingRequest {
-        /// The message as it is seen by its shard, the partition of messages that one host schedules.
+        /// The message as it is seen by its shard.
         pub entry: MessageEntry,
         /// The shard that it belongs to.
         pub shard: ShardId,

@@ -2,9 +2,8 @@
 //! every transaction updates, so their cost is independent of the backlog.
 //!
 //! Like claims, they ignore the work types that this version does not know. `ready` includes only the WorkItems that no
-//! earlier run blocks in an *ordering lane*, a queue of runs that execute one after another. See `live` for statistics
-//! that also account for due times, lease expiry and *legacy workers*, the external programs from which a pack may be
-//! taking over.
+//! earlier run blocks in an ordering lane. See `live` for statistics that also account for due times, lease expiry and
+//! legacy workers.
 
 use std::collections::BTreeMap;
 
@@ -53,8 +52,7 @@ pub struct ExactStats {
     /// Number of delayed WorkItems that are *held*: the host makes them wait, for example because their tenant is
     /// disabled.
     pub held: u64,
-    /// Number of blocked WorkItems queued behind the active item of their *projection*, in which a route coalesces the
-    /// events about one object into one active and one queued item.
+    /// Number of blocked WorkItems queued behind the active item of their projection.
     pub queued: u64,
     /// Number of Events without a WorkItem, except those that are left to a legacy worker and counted by its status.
     pub uncovered: u64,

@@ -10,9 +10,8 @@
 //! 4. The small tables, the resources and the tenant itself, atomically. On SQLite, the tenant stays until the rest has
 //!    left the database's files too (ERA-6).
 //!
-//! A *shard* is a partition of the pending messages. The host that owns it sends them from a local index, which it
-//! updates by reading the shard's changed rows in order (the *feed*). A message's row must therefore outlast its end
-//! for a moment, or the owner would miss that change.
+//! A shard's owner sends its messages from a local index, which it updates from the shard's feed. A message's row must
+//! therefore outlast its end for a moment, or the owner would miss that change.
 //!
 //! Invariants:
 //! - The remaining rows are the only state, so any host can resume an erasure at any point.
@@ -60,7 +59,6 @@ const RECORD_PROGRESS: &str = "
     FROM {batch} WHERE name = :name AND deleted_at = :deleted_at";
 
 /// The tenant is given as a range. With an equality, PostgreSQL might scan the index of all IDs and filter it.
-/// An `ordinal`, here and below, is the integer primary key of a row.
 const EVENTS: &str = "
     SELECT tenant, ordinal FROM event {indexed_by:event_by_tenant} WHERE tenant >= :tenant AND tenant <= :tenant
     ORDER BY tenant DESC, id DESC LIMIT :limit {union_all}";
@@ -127,10 +125,6 @@ enum Stage {
     /// Stage 1: Events and their WorkItems.
     Events,
     /// Stage 3: parked events, ordering lanes, records, blobs and the tombstones of erased runs.
-    ///
-    /// Parked events are webhooks that no tenant could take yet, and ordering lanes are the queues of runs that execute
-    /// one after another. Records are the data that packs store, and blobs are response bodies in the object store. A
-    /// tombstone has the hashes by which the duplicate of an individually erased Event is recognized.
     Sources,
 }
 
@@ -195,8 +189,8 @@ impl Retention<'_> {
         }
         let unfinished = self.erase_messages(&deletions, allowance, env).await?;
         deletions.retain(|name, _| !unfinished.contains(name) && !allowance.large.contains(name));
-        // Deleting a run with a long journal (its recorded steps) only lists those steps for deletion in pages. They
-        // must be gone before the tenant is, so this works through that list, whichever tenants it concerns.
+        // Deleting a run with a long journal only lists those steps for deletion in pages. They must be gone before the
+        // tenant is, so this works through that list, whichever tenants it concerns.
         while !deletions.is_empty() && paced(env, self.store.journals().purge(1)).await? {}
         let mut emptied = Vec::new();
         for mut batch in batches(&deletions) {
@@ -448,8 +442,8 @@ fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
     write_guards::erase(tx, tenants);
     let connection = &mut tx.connection;
     let each = || tenants.iter();
-    // A *notifier* owns the notifications about a tenant. They outlast it, but their backoffs and service windows do
-    // not. A notifier's gate stays, because only an operator can set or open it (NTF-3).
+    // The notifications about a tenant outlast it, but their backoffs and service windows do not. A notifier's gate
+    // stays, because only an operator can set or open it (NTF-3).
     let notifiers = Vec::from_iter(each().map(TenantName::notifier));
     let senders = || each().chain(&notifiers);
     connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));

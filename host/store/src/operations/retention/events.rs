@@ -4,12 +4,11 @@
 //! which skips the checks. An Event stays while it has messages, or while other runs need one of its WorkItems (see
 //! `items`), or may still receive it as a signal (see `signals`).
 //!
-//! Rows are identified by their *ordinal*, or integer primary key, and that of an original WorkItem derives from its
-//! Event's. A *receipt* is the record of the webhook that one or more Events came from. A *variant* is a stored
-//! duplicate whose body differs from the Event's.
+//! The ordinal of an original WorkItem derives from its Event's. A *receipt* is the record of the webhook that one or
+//! more Events came from.
 //!
-//! Besides its original WorkItem, an Event has one for each *replay* (an operator's request to execute it again) and
-//! for each of its timers that has fired. Those name the Event in `replay_event`.
+//! Besides its original WorkItem, an Event has one for each replay and for each of its timers that has fired. Those
+//! name the Event in `replay_event`.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -56,15 +55,14 @@ pub(super) const HAVE_MESSAGES: &str =
 /// Locking variant of [`HAVE_MESSAGES`]. Rarely returns rows, because the candidates were just checked.
 const LOCK_MESSAGES: &str = "SELECT event_id FROM {batch} {join} message ON event_id = :id FOR SHARE OF message";
 
-/// Selects the runs with a direct attempt: a request in flight whose only record is its step, because it was sent at
-/// once instead of being queued as a message. One can outlast a run that was ended by force, and its outcome still
-/// needs the step. `shard` is set only during such an attempt, and the index contains only those, so the scan is short.
+/// Selects the runs with a direct attempt. One can outlast a run that was ended by force, and its outcome still needs
+/// the step. `shard` is set only during such an attempt, and the index contains only those, so the scan is short.
 pub(super) const WITH_DIRECT_ATTEMPTS: &str = "SELECT work_item_id FROM step {index:step_attempt} WHERE shard >= 0";
 
 /// Selects the receipts that still have an Event.
 const RECEIPTS_IN_USE: &str = "SELECT receipt FROM {batch} {join} event ON receipt = :receipt FOR SHARE OF event";
 
-/// A signal, an Event that ends a run's wait instead of starting a flow, has a further row in this table.
+/// A signal has a further row in this table.
 const DELETE_SIGNALS: &str = "DELETE FROM signal_event WHERE event_id IN {batch}";
 
 /// An Event and its WorkItems, which are deleted together.

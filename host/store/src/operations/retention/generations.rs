@@ -1,5 +1,5 @@
-//! Deletes the generations (installed versions of packs) that nothing needs any more, and the packs that have been
-//! removed (RET-9). The supervisor's retention task calls this once per pass.
+//! Deletes the generations that nothing needs any more, and the packs that have been removed (RET-9). The supervisor's
+//! retention task calls this once per pass.
 //!
 //! ```text
 //!   staged or retired ──(unused for the period, or its pack is removed)──> closed ──(wait)──> deleted
@@ -40,8 +40,8 @@ use crate::handles::Packs;
 /// as `later` does, or a further rollback could choose `later`.
 ///
 /// `is_named` is true if the counters show any run of the generation, if it has a claimable run (the counters can be
-/// wrong), or if a timer's message names it. It is also true while the pack is in a *cutover* from a legacy worker, an
-/// external program that still processes its Events. Such an Event may have no run that the counters would show.
+/// wrong), or if a timer's message names it. It is also true while the pack is in a cutover from a legacy worker. Such
+/// an Event may have no run that the counters would show.
 const CANDIDATES: &str = "
     SELECT generation.pack, generation.number, closed_at, removed_at IS NOT NULL AS is_removed,
         (SELECT coalesce(sum(count), 0) FROM work_item_counter AS counter
@@ -301,8 +301,8 @@ async fn delete_unused_ticks(tx: &mut Transaction<'_>, pack: &PackName) -> Resul
     Ok(())
 }
 
-/// Deletes a page of the records (the data that its flows have stored) of a removed pack that has no generation left.
-/// Once there are none, deletes its other rows. Returns `true` if it has deleted records.
+/// Deletes a page of the records of a removed pack that has no generation left. Once there are none, deletes its other
+/// rows. Returns `true` if it has deleted records.
 async fn purge_pack(tx: &mut Transaction<'_>, pack: PackName, before: Timestamp, limit: u32) -> Result<bool, SqlError> {
     let pack = &pack;
     tx.connection.query(query!(LOCK_PACK, pack)).await?;

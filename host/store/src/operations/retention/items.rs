@@ -1,14 +1,13 @@
 //! Decides whether finished WorkItems may be deleted, and deletes them. `events` and `messages` call this for the
 //! WorkItems that go with an Event or a fired timer.
 //!
-//! A WorkItem can be past its retention period and still be needed. It may be part of a *chain*, the WorkItems of one
-//! run, whose first has the run's ID and whose latest has its status. Or it may be part of a family, in which a parent
-//! and its children refer to each other. A WorkItem's *ancestry* is the path of the chains above it, so a run's
-//! descendants are one range of an index. [`needed`] builds the queries for these cases.
+//! A WorkItem can be past its retention period and still be needed. It may be part of a chain, whose first WorkItem has
+//! the run's ID and whose latest has its status. Or it may be part of a family, in which a parent and its children
+//! refer to each other. A run's descendants are one range of an index, because each WorkItem stores its ancestry.
+//! [`needed`] builds the queries for these cases.
 //!
-//! A chain grows in two ways. A flow can continue with an empty journal (its recorded steps) in a *successor*, which
-//! has a new Event, and an operator can *replay* a failed (`dead`) WorkItem, which reuses the Event. The comments below
-//! call each of these WorkItems a run.
+//! A chain grows in two ways. A flow can continue in a successor, which has a new Event, and an operator can replay a
+//! failed (`dead`) WorkItem, which reuses the Event. The comments below call each of these WorkItems a run.
 
 use std::ops::Range;
 
@@ -32,8 +31,7 @@ pub(super) const BY_ORDINAL: &str = "
         journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
-/// Selects an Event's replays, and the WorkItems of its fired timers. An *action* is the message of a timer, and such a
-/// WorkItem *applies* it.
+/// Selects an Event's replays, and the WorkItems of its fired timers. A timer's WorkItem *applies* its action.
 pub(super) const BY_EVENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
         conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
@@ -65,8 +63,7 @@ pub(super) const BY_PARENT: &str = "
 ///    then the latest, and then the first. The message of a timer stays for its run, and so must not keep that run's chain.
 ///
 /// A *start key* is the idempotency key with which a run was started, and `allow_repeats` is an operator's consent that
-/// a replay may repeat writes. A *signal* is an Event that ends the wait of another run, its receiver. A callback URL
-/// sends one, and must work only once.
+/// a replay may repeat writes. A callback URL sends a signal, and must work only once.
 ///
 /// The four conditions follow this order. Runs with the same `event_id` do not keep each other, because they are
 /// deleted together. Only the journals of successful runs are pruned, so `journal_pruned` stands for success. The work

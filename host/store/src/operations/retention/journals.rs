@@ -1,9 +1,8 @@
 //! Prunes the journals of successful runs, long before the runs themselves are deleted (RET-7).
 //!
-//! A journal is what a run has recorded so that its flow can be resumed. Pruning deletes the steps, the recorded input
-//! and reads, and the log. The result and the progress stay, because callers can still ask for the run. So does the
-//! step that has its response to the webhook, which duplicates of that webhook get too. `work_item.journal_pruned`
-//! distinguishes a pruned run from one that never had steps.
+//! Pruning deletes the steps, the recorded input and reads, and the log. The result and the progress stay, because
+//! callers can still ask for the run. So does the step that has its response to the webhook, which duplicates of that
+//! webhook get too. `work_item.journal_pruned` distinguishes a pruned run from one that never had steps.
 
 use std::collections::HashMap;
 

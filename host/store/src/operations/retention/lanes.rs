@@ -1,5 +1,4 @@
-//! Deletes the ordering lanes that have no work (RET-8). An ordering lane is the queue of runs that must execute one
-//! after another, such as those of one source, and its *head* is the run that may execute now.
+//! Deletes the ordering lanes that have no work (RET-8).
 //!
 //! A finish does not delete the ordering lane that it empties, because a busy source would then create it again for
 //! each event. Retention scans the table instead, which is cheap because it has few rows besides those in use. A

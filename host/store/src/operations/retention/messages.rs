@@ -1,12 +1,11 @@
-//! Deletes expired messages with their payloads and attempt logs. An *action* is the message of a flow's timer. When it
-//! is due, it is *handed off* to the queue of runs as a WorkItem, which *applies* it. The two are deleted together,
-//! along with that WorkItem's *replays*, the further executions that an operator has asked for.
+//! Deletes expired messages with their payloads and attempt logs. When an action is due, it is handed off to the queue
+//! of runs as a WorkItem, which *applies* it. The two are deleted together, along with that WorkItem's replays.
 //!
 //! Retention calls [`find_candidates`] without locks, and then [`remove`] in a transaction. Erasures call [`erase`].
 //!
-//! A *shard* is a partition of the messages. The host that owns it keeps a local index by reading the shard's message
-//! rows in sequence order, so `shard_trim` records the highest deleted sequence number. An index behind that watermark
-//! may have missed a terminal state and must be rebuilt.
+//! A shard's owner keeps a local index by reading the shard's message rows in sequence order, so `shard_trim` records
+//! the highest deleted sequence number. An index behind that watermark may have missed a terminal state and must be
+//! rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -136,8 +135,8 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
         let seq = watermarks.entry(message.shard).or_default();
         *seq = message.seq.max(*seq);
     }
-    // The notifications that Forebay sends about a tenant belong to a *notifier*, a reserved name such as `_acme`. No
-    // erasure deletes a notifier, so its usage counters must go with its last message.
+    // The notifications that Forebay sends about a tenant belong to a notifier, such as `_acme`. No erasure deletes a
+    // notifier, so its usage counters must go with its last message.
     let notifiers = BTreeSet::from_iter(
         candidates.iter().map(|message| &message.tenant).filter(|name| name.is_reserved()).cloned(),
     );

@@ -1,8 +1,8 @@
 //! Erases chosen runs with everything that derives from them, when a caller asks for their data to be deleted (ERA-1).
 //!
-//! The unit is a *chain* (all WorkItems of one run) with its descendants. A request only cancels the selected chains
-//! and lists them in the table `erasure`. A background task on every host then repeatedly visits a page of their
-//! Events, and takes each Event through as many of these stages as it can:
+//! The unit is a chain with its descendants. A request only cancels the selected chains and lists them in the table
+//! `erasure`. A background task on every host then repeatedly visits a page of their Events, and takes each Event
+//! through as many of these stages as it can:
 //!
 //! 1. Its unfinished runs are cancelled by force, and whatever else derives from it is listed too.
 //! 2. Its pending messages are cancelled. An attempt that is in flight is waited for.
@@ -12,9 +12,8 @@
 //! 5. On SQLite, the WAL is emptied, which is the last place where its rows are (ERA-6).
 //!
 //! What *derives* from a run are its later executions, its children, the signals that it has sent or received, and the
-//! runs that were skipped in its favour. A *blob* is a response body in the object store. A *shard* is a partition of
-//! the messages, whose owning host must have read that a message has ended before the row goes. A *tombstone* has keyed
-//! hashes of an Event, so that a provider's retry is still recognized as a duplicate.
+//! runs that were skipped in its favour. A shard's owner must have read that a message has ended before the row goes. A
+//! *tombstone* has keyed hashes of an Event, so that a provider's retry is still recognized as a duplicate.
 //!
 //! Invariants:
 //! - The remaining rows are the only state, so an erasure can be interrupted at any point (ERA-2).
@@ -264,8 +263,8 @@ async fn delete(
     let mut settled = settled_messages(tx, &ids, now).await?;
     // An operator's replay adds a run to an Event. It needs this lock, so none can appear before the deletion.
     let mut members = Members::load(&mut tx.connection, ids, Lock::Update).await?;
-    // Each of the following checks drops the Events that cannot be deleted yet. First, those with an unfinished run or
-    // a direct attempt: a request in flight that has no message, and whose outcome needs the run's step.
+    // Each of the following checks drops the Events that cannot be deleted yet. First, those with an unfinished run, or
+    // with a direct attempt, whose outcome needs the run's step.
     let in_flight =
         BTreeSet::<WorkItemId>::from_iter(tx.connection.query_all(query!(events::WITH_DIRECT_ATTEMPTS)).await?);
     members.events.retain(|event| event.runs.iter().all(|run| run.state.is_terminal() && !in_flight.contains(&run.id)));
@@ -291,8 +290,8 @@ async fn delete(
     Ok(!had_blobs.is_empty() || deleted.messages > 0 || !members.events.is_empty())
 }
 
-/// Returns the ordinals (primary keys) and sizes of some of each Event's *settled* messages: those that ended long
-/// enough ago for the owner of their shard to have dropped them from its index.
+/// Returns the ordinals and sizes of some of each Event's *settled* messages: those that ended long enough ago for the
+/// owner of their shard to have dropped them from its index.
 async fn settled_messages(
     tx: &mut Transaction<'_>,
     ids: &[EventId],

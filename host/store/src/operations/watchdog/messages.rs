@@ -1,13 +1,10 @@
 //! Reads shards and their unfinished messages for the watchdog.
 //!
-//! A *shard* is a partition of the messages, which one host owns. That host sends them from a local index, which it
-//! fills from the shard's *feed*: its message rows, in the order of a sequence number that is given to each new or
-//! requeued one. The watchdog reads the rows themselves, to find what is overdue or missing from that index, and can
-//! append such messages to the feed again.
+//! A shard's owner sends its messages from a local index, which it fills from the shard's feed. The watchdog reads the
+//! rows themselves, to find what is overdue or missing from that index, and can append such messages to the feed again.
 //!
-//! Two kinds of work are in no feed, and are reported separately: the *outbox* rows that await their sequence number,
-//! and *direct attempts*, which are requests of runs that were sent at once, without a message. The row of such a
-//! request's step names its shard until the outcome is recorded.
+//! Two kinds of work are in no feed, and are reported separately: the outbox rows that await their sequence number, and
+//! direct attempts. The step's row of a direct attempt names its shard until the outcome is recorded.
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;

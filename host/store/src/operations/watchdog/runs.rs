@@ -5,9 +5,9 @@
 //! lease that was written while a clock was ahead. For those two states, `sort_key` is the time at which the wait ends.
 //! The watchdog also cycles through the waiting runs, to find any whose steps have all finished.
 //!
-//! A *generation* is an installed version of a pack, and a *queue class* is a priority. A *waiting* run awaits one of
-//! its steps, such as a request, and a *blocked* one is queued behind another run. `ready_tenant` is the tenant of a
-//! ready run and empty otherwise. The statements name it, and repeat `state IN ({claimable})`, to match the index.
+//! A *waiting* run awaits one of its steps, such as a request, and a *blocked* one is queued behind another run.
+//! `ready_tenant` is the tenant of a ready run and empty otherwise. The statements name it, and repeat
+//! `state IN ({claimable})`, to match the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,9 +36,8 @@ const WAITING_ROWS_MAX: usize = 32;
 const DORMANT_SCOPES_MAX: usize = 1;
 /// Time for which a request must have been failing before its run counts as stuck.
 pub const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Number of timeouts of a write after which its run counts as stuck, however soon that is (HTP-5). A *write* is a
-/// request that may change something at its receiver. `unfinished_writes` counts its attempts that have timed out or
-/// whose response was cut off.
+/// Number of timeouts of a write after which its run counts as stuck, however soon that is (HTP-5). `unfinished_writes`
+/// counts a write's attempts that have timed out or whose response was cut off.
 pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 2;
 /// Number of failing requests, and of failed runs, that are read to find the stuck runs.
 const FAILING_REQUESTS_MAX: usize = 1_000;
@@ -145,8 +144,8 @@ row_struct! {
         /// Ready, delayed or processing.
         pub state: WorkState,
         sort_key: i64,
-        /// Whether a legacy worker, an external program that the pack is replacing, can also claim its Event. Such a
-        /// run may have to wait for that worker, so its standing still is not a stall.
+        /// Whether a legacy worker can also claim its Event. Such a run may have to wait for that worker, so its
+        /// standing still is not a stall.
         pub is_mirror: bool,
     }
 }
@@ -476,8 +475,7 @@ async fn shorten(
     let counts: Vec<RunCount> = tx.connection.query_all(query!(COUNTS)).await?;
     let mut rows: Vec<QueueEnd> =
         tx.connection.query_all(last_rows(&counts, state, latest, SHORTENED_ROWS_MAX)).await?;
-    // A *mirror* is a run whose Event an external legacy worker can also claim. That worker decides how long it is
-    // delayed.
+    // The legacy worker decides how long a mirror is delayed.
     rows.retain(|row| !(row.is_mirror && state == WorkState::Delayed));
     // The rows keep their state, so no counter shows which packs are affected. This wakes the schedulers of all.
     tx.uncounted_work_changed |= !rows.is_empty();

@@ -4,8 +4,7 @@
 //! A run becomes stuck by the passing of time, so no transaction could report it. The supervisor's `stuck_runs` task
 //! cycles through the requests in pages instead.
 //!
-//! A request is a *step* of its run, and is queued as a message. The *application* is the user's own program, which
-//! gets notifications as webhooks.
+//! A request is a step of its run, and is queued as a message.
 //!
 //! Invariant: the transaction that stores the notification also sets `work_item.stuck_steps`, under the lock on that row.
 //! Only a step that the run starts afterwards can cause another, however many requests are stuck and hosts see them.
@@ -166,9 +165,9 @@ impl Watchdog<'_> {
         Ok(Some(previous.unwrap_or(last).event_id))
     }
 
-    /// Like [`Self::notify_of_failing_requests`], for a page of the unfinished messages of `shard`, one partition of
-    /// the messages. It finds the requests that have had no attempt, and so no failure, because nothing can be sent for
-    /// their tenant and destination. The caller lists those pairs in `blocked`, each with the gate of its lane.
+    /// Like [`Self::notify_of_failing_requests`], for a page of the unfinished messages of `shard`. It finds the
+    /// requests that have had no attempt, and so no failure, because nothing can be sent for their tenant and
+    /// destination. The caller lists those pairs in `blocked`, each with the gate of its lane.
     ///
     /// The requests are listed as stuck until they are sent. The application is not notified of those whose gate is not
     /// open, because an operator has stopped them on purpose.

@@ -1,9 +1,8 @@
 //! Creates the missing WorkItems of Events that were received while only legacy workers processed their pack (`legacy`
 //! mode).
 //!
-//! A *legacy worker* is an external program that claims rows of `legacy_event`, and the WorkItem of such an Event is
-//! its *mirror*. `cutover` calls this in batches before the pack starts to run. The supervisor also calls it for the
-//! Events that legacy workers have completed.
+//! `cutover` calls this in batches before the pack starts to run. The supervisor also calls it for the Events that
+//! legacy workers have completed.
 //!
 //! The column `mirror` is `none` until the WorkItem exists, `open` while either side may run the Event, and then
 //! `closed`.
@@ -38,8 +37,8 @@ const COMPLETED: &str = "
     SELECT ordinal FROM legacy_event WHERE mirror = 'none' AND pack = :pack AND status IN ('processed', 'skipped')
     ORDER BY received_at, ordinal LIMIT :limit";
 
-/// Selects the active generation (installed version) of the pack, or else the newest. The generation that admitted an
-/// Event is not used: a pack does not run in `legacy` mode, so that one may be a placeholder without the real code.
+/// Selects the active generation of the pack, or else the newest. The generation that admitted an Event is not used: a
+/// pack does not run in `legacy` mode, so that one may be a placeholder without the real code.
 const GENERATION: &str = "
     SELECT coalesce(nullif(active_generation, 0), (SELECT max(number) FROM generation WHERE generation.pack = pack.name))
     FROM pack WHERE name = :pack";

@@ -1,12 +1,11 @@
 //! Moves a pack through the modes of a cutover, and reports its status. The admin API calls this for `forebay cutover`.
 //!
-//! A *cutover* hands a pack's events from *legacy workers*, external programs that claim rows of `legacy_event`, to the
-//! pack. It begins and ends in `native` mode, in which only the pack runs. In between come `legacy` (only the workers
-//! run), `mixed` (either side may claim an Event) and `draining` (new Events are no longer offered to the workers). A
-//! rollback returns from `mixed` or `draining` to `legacy`.
+//! A cutover begins and ends in `native` mode, in which only the pack runs. In between come `legacy` (only the legacy
+//! workers run), `mixed` (either side may claim an Event) and `draining` (new Events are no longer offered to the
+//! workers). A rollback returns from `mixed` or `draining` to `legacy`.
 //!
-//! An offered Event's WorkItem is its *mirror*. The column `mirror` is `none` until that exists, `open` while either
-//! side may run the Event, and then `closed`.
+//! The column `mirror` is `none` until an offered Event has a WorkItem, `open` while either side may run the Event, and
+//! then `closed`.
 //!
 //! In `legacy` mode, new Events get no WorkItem. The *backfill* is the step that creates the missing ones and then
 //! changes to `mixed`. A mirror is closed when its Event is *transferred* (the pack has taken it), or when it has

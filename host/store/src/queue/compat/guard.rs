@@ -1,15 +1,12 @@
 //! The predicates that keep a guarded legacy worker off Events that it must not run (OWN-6, OWN-7).
 //!
-//! A *legacy worker* is an external program that claims Events instead of WorkItems while its pack is being cut over.
-//! It is *guarded* if it claims through `worker`, which applies these predicates: it then takes no Event that has a
-//! WorkItem, and none that an earlier Event of the same ordering lane must precede.
+//! A legacy worker is *guarded* if it claims through `worker`, which applies these predicates: it then takes no Event
+//! that has a WorkItem, and none that an earlier Event of the same ordering lane must precede.
 //!
 //! They apply to a row of `legacy_event` aliased as `event`, and are always evaluated by the database. They are appended
 //! to a statement's condition, because they depend on which tables exist.
 //!
-//! An *ordering lane* is a queue of runs that execute one after another, such as those of one source or one route, and
-//! its *head* is the one that may execute now. A *projection* is such a lane that keeps only one active WorkItem of a
-//! source and the latest one that has arrived since. Those are its *generations*, unrelated to the versions of a pack.
+//! The active and the queued WorkItem of a projection are its *generations*, unrelated to the versions of a pack.
 
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Query, SqlError, query};

@@ -1,4 +1,4 @@
-//! Offers new Events to legacy workers, the external programs that still process a pack's events during its cutover.
+//! Offers new Events to legacy workers.
 //!
 //! `materialize` calls this for every group of webhooks. If the pack's mode says so, an Event is copied into
 //! `legacy_event`, the table that those workers poll. Packs that are not in a cutover get no such rows.
@@ -36,8 +36,8 @@ impl Offers {
     /// Adds a query that share-locks the modes of packs in a cutover, so that a step of the cutover
     /// waits for this transaction's Events.
     ///
-    /// It must precede the locks on ordering lanes, the queues that new runs join. The backfill, which creates the runs
-    /// of Events that only legacy workers had, takes the locks in that order, and would otherwise deadlock with this.
+    /// It must precede the locks on ordering lanes. The backfill, which creates the runs of Events that only legacy
+    /// workers had, takes the locks in that order, and would otherwise deadlock with this.
     pub(crate) fn look_up(reads: &mut ReadBatch, webhooks: &[&Webhook]) -> ReadHandle {
         let packs: BTreeSet<&PackName> = webhooks.iter().map(|webhook| &webhook.pack).collect();
         reads.add(packs.into_iter().map(|pack| query!(LOCK_MODES, pack)))
@@ -76,8 +76,8 @@ impl Offers {
             source_key,
             event_type = event.event_type.as_deref(),
             received_at = webhook.received_at,
-            // The Event's WorkItem is its *mirror*. `open` means that either side may claim it. `none` means that it
-            // has none yet, because only legacy workers run.
+            // `open` means that either side may claim the Event's mirror. `none` means that there is none yet, because
+            // only legacy workers run.
             mirror = if mode.creates_work_items() { "open" } else { "none" },
             // These four record the route's rules for priority, ordering and coalescing (skipping all but a source's
             // latest event), so that a WorkItem which is created later follows them. The API for legacy workers applies

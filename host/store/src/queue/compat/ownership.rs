@@ -1,10 +1,8 @@
 //! Decides whether the pack or a legacy worker runs an Event that both can claim.
 //!
-//! A *legacy worker* is an external program that claims rows of `legacy_event` during a cutover, and the WorkItem of
-//! such an Event is its *mirror*. Every transaction that claims or ends a mirror first locks the Event here, and gets a
-//! [`Verdict`] from [`LegacyExecution::arbitrate`]. It then *transfers* the Event to the pack, which fences legacy
-//! workers off it, or waits for the worker, or *converges*: ends the mirror with the outcome that the worker has
-//! recorded.
+//! Every transaction that claims or ends a mirror first locks its Event here, and gets a [`Verdict`] from
+//! [`LegacyExecution::arbitrate`]. It then *transfers* the Event to the pack, which fences legacy workers off it, or
+//! waits for the worker, or *converges*: ends the mirror with the outcome that the worker has recorded.
 //!
 //! The fence is the status `skipped`, which legacy workers treat as final. A WorkItem's *epoch* counts its claims, so 0
 //! means that the pack has never run it. The Event's column `mirror` is `open` until it is transferred or has
@@ -56,7 +54,7 @@ const LANES: &str =
     "SELECT ordinal, id, route_lane_id, source_lane_id FROM {batch} {join} work_item ON ordinal = :ordinal";
 
 /// Ends a mirror that was never claimed. Clearing the lane IDs and `projection_active_key` gives up its place in its
-/// *ordering lanes*, the queues of runs that execute one after another.
+/// ordering lanes.
 const CONVERGE: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = :outcome, conclusion = :conclusion, finished_at = :now, note = :note, failure_class = :failure_class,
@@ -228,7 +226,7 @@ impl Candidate {
     }
 }
 
-/// Returns the ordinal (primary key) of a mirror's Event, from which the mirror's own is computed.
+/// Returns the ordinal of a mirror's Event, from which the mirror's own is computed.
 fn event_of(item: i64) -> i64 {
     item / WORK_TYPES_PER_EVENT
 }

@@ -1,8 +1,8 @@
 //! Corrects the queue's statistics for Events that legacy workers may still run (STA-2).
 //!
-//! During a cutover, external *legacy workers* claim rows of `legacy_event`. The WorkItem of such an Event, its
-//! *mirror*, may be missing or may not show what they have done. Until the WorkItem takes over, the Event is therefore
-//! counted by its legacy status instead.
+//! During a cutover, external legacy workers claim rows of `legacy_event`. The mirror of such an Event may be missing
+//! or may not show what they have done. Until the WorkItem takes over, the Event is therefore counted by its legacy
+//! status instead.
 //!
 //! Legacy workers keep no counters, so this reads every Event whose ownership is still open. Outside a cutover there
 //! are none.
@@ -47,8 +47,8 @@ pub(crate) fn with_corrections(counts: Query, pack: Option<&PackName>, precision
     // columns of `counts` (kind, state, conclusion, claimable and total) for the group's mirrors, and adds the Events'
     // legacy status. The counts have an empty status, and so sort before the corrections that reduce them.
     //
-    // `is_active` says that the mirror is the active item of a *projection*, a queue that keeps only the latest event
-    // of a source. Such a mirror has taken over even before it is claimed, while the Event is waiting for a worker.
+    // `is_active` says that the mirror is the active item of a projection. Such a mirror has taken over even before it
+    // is claimed, while the Event is waiting for a worker.
     let corrections = query!(
         ") AS counts
         UNION ALL

@@ -1,13 +1,12 @@
-//! The operations that the admin API offers to a *legacy worker*: an external program that lists, claims and completes
-//! Events instead of WorkItems while its pack is being cut over (OWN-6).
+//! The operations that the admin API offers to a legacy worker, which lists, claims and completes Events instead of
+//! WorkItems (OWN-6).
 //!
 //! Listing and claiming apply the predicates in [`guard`], which exclude Events that have a WorkItem. A worker keeps an
 //! Event that it has already claimed even if a backfill then gives it a WorkItem. Operations on a claimed Event therefore
 //! check only that legacy workers still own it and that this worker holds the lease.
 //!
-//! The *backfill* is the stage of the cutover that gives the waiting Events their WorkItems, after which the pack
-//! claims them. A *handoff* completes an Event and claims the next in one call. It applies to a *coalescing* route, on
-//! which only the latest event of a source matters, and skips the Events in between.
+//! A *handoff* completes an Event and claims the next in one call. It applies to a coalescing route, and skips the
+//! Events in between.
 
 use std::time::Duration;
 

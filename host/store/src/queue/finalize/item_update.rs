@@ -3,9 +3,8 @@
 //! `finalize` creates an [`ItemUpdate`] for each row that it has locked and found to be the caller's. The update also
 //! tells it what else must change, such as the tenant's usage and the ordering lanes. Nothing here performs I/O.
 //!
-//! An *ordering lane* is a queue of runs that execute one after another, of which only the first, the *head*, can be
-//! claimed. A *step* is an operation that a flow awaits, and the *journal* is the record of a run's steps. Every claim
-//! increments `attempt`, so an execution that must not count as one subtracts it again.
+//! Only the head of an ordering lane can be claimed. Every claim increments `attempt`, so an execution that must not
+//! count as one subtracts it again.
 
 use bytes::Bytes;
 use forebay_core::model::failure::Failure;
@@ -205,8 +204,7 @@ impl ItemUpdate {
     /// Returns `false` if no notification can result, so that a webhook that succeeds costs no further query.
     ///
     /// The application is notified of failed runs, and of the end of runs that it has started through the API. A
-    /// *successor* (in which a flow continues with an empty journal) or an operator's replay may belong to such a run,
-    /// and a run that has a successor has not ended yet.
+    /// successor or an operator's replay may belong to such a run, and a run that has a successor has not ended yet.
     pub(super) fn may_notify(&self) -> bool {
         let may_be_from_api = matches!(self.row.origin, RunOrigin::Api | RunOrigin::Successor | RunOrigin::Replay);
         let has_successor = self.changes.as_ref().is_some_and(|run| run.changes.has_successor());

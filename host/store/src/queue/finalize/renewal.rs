@@ -1,8 +1,8 @@
 //! Extends the leases of WorkItems that are still executing.
 //!
-//! `executor::heartbeat` submits one [`Renewal`] for the items of a pack, and the renewals that share a transaction
-//! are applied together. A lease is extended only if the row still has the token and the *epoch* of the caller's claim.
-//! The epoch is a counter that each claim increments, as does an interruption such as a cancellation.
+//! `executor::heartbeat` submits one [`Renewal`] for the items of a pack, and the renewals that share a transaction are
+//! applied together. A lease is extended only if the row still has the token and the epoch of the caller's claim. Each
+//! claim increments the epoch, as does an interruption such as a cancellation.
 
 use std::collections::HashSet;
 

@@ -1,9 +1,6 @@
 //! Tests that a due action is handed off exactly once.
 //!
-//! An *action* is a message that carries a timer which a pack has set for itself. Its *handoff* creates the WorkItem
-//! (the queue row of an execution) that runs the timer's flow.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! An action's handoff creates the WorkItem that runs the timer's flow.
 
 use forebay_core::model::message::{AfterAttempt, NewMessage, TooLate};
 

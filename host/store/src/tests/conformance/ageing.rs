@@ -1,9 +1,5 @@
 //! Tests of when ordering lanes, generations, packs and the hashes of erased Events are deleted, and of how hosts
 //! divide the work of retention.
-//!
-//! An ordering lane is a queue of runs that execute one after another. A generation is an installed version of a pack.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::generation::UnstartedRuns;

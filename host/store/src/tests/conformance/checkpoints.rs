@@ -1,8 +1,4 @@
 //! Tests of the catalog of checkpoints, the store's identity and the count of a message's uncertain attempts.
-//!
-//! A *checkpoint* is a copy of the index of a shard's pending messages, from which the shard's next owner can start.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::model::message::AfterAttempt;
 

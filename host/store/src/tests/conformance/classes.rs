@@ -1,8 +1,4 @@
 //! Tests of claims that accept only some queue classes, or prefer some to others.
-//!
-//! A queue class is a run's priority: `interactive`, `default` or `bulk`.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use super::*;
 

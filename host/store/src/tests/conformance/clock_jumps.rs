@@ -1,7 +1,5 @@
 //! Tests of which stored times move when the store accepts a clock jump as the new time. Delays move, and times that
 //! were given explicitly do not.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::clock::ClockName;
 use forebay_core::model::connection::StorageScope;

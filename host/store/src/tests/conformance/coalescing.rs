@@ -1,9 +1,5 @@
 //! Tests of routes that coalesce their events: the commit that finishes a WorkItem also claims the newest item of the
 //! same source, and supersedes those in between.
-//!
-//! A WorkItem is the queue row of an execution. A source is the object that an event is about.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::model::pack::Coalescing;
 

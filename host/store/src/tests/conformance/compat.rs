@@ -1,9 +1,4 @@
 //! Tests of a cutover, during which hosts and legacy workers can claim the same Events.
-//!
-//! A legacy worker is an existing program that polls a table of events, and a cutover moves its work to a pack. To
-//! *fence* an Event is to mark it as the pack's, so that legacy workers leave it alone.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use data_encoding::BASE64;
 use forebay_api::{ClaimedEvent, LegacyAction, LegacyClaim, LegacyUpdate};

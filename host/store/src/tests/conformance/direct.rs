@@ -1,9 +1,6 @@
 //! Tests of direct attempts, and of the commits that record their outcomes and start the next ones.
 //!
-//! A *direct attempt* sends a flow's request at once, without queueing it as a message. The row of its step is its only
-//! record.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! The row of its step is the only record of a direct attempt.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,6 @@
-//! Tests of the commit that finishes a WorkItem, the queue row of an execution.
+//! Tests of the commit that finishes a WorkItem.
 //!
 //! The commit requires the item's lease, advances its ordering lane and stores the messages that its flow has emitted.
-//! An ordering lane's *head* is its first item, and `dead` means failed.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use super::*;
 

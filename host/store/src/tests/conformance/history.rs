@@ -1,6 +1,4 @@
 //! Tests of the traffic history: named counts that are summed per time interval, and pruned when they are old.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use super::*;
 use crate::HistoryRange::{Day, Hour, Week};

@@ -1,9 +1,7 @@
 //! Tests that incidents are reported once, at a bounded rate.
 //!
-//! An *incident* is a problem that the operator should hear of. It is either a failure, such as a failed message, or a
-//! lasting condition, whose report is repeated after a pause.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! An incident is either a failure, such as a failed message, or a lasting condition, whose report is repeated after a
+//! pause.
 
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::message::AfterAttempt;

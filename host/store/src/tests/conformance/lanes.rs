@@ -1,8 +1,6 @@
 //! Tests of WorkItems that are in two ordering lanes at once: that of their source and that of their route.
 //!
-//! A WorkItem is the queue row of an execution. It is blocked until it is the *head*, or first item, of both lanes.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! A WorkItem is blocked until it is the head of both of its lanes.
 
 use super::*;
 

@@ -1,7 +1,5 @@
-//! Tests of materialization: the transaction that stores a webhook as Events and WorkItems (the queue rows of their
-//! executions). A duplicate of a webhook must not store them again.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! Tests of materialization: the transaction that stores a webhook as Events and WorkItems. A duplicate of a webhook
+//! must not store them again.
 
 use std::task::Poll;
 

@@ -1,8 +1,6 @@
 //! Tests that parked events are deduplicated, bounded, and handed over once.
 //!
-//! An event at an app's route, whose URL all tenants share, is *parked* until a tenant can take it.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! An event at an app's route is parked until a tenant can take it.
 
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::pack::ReusedKey;

@@ -1,8 +1,6 @@
 //! Tests that peeks and exact statistics agree with what a claim returns.
 //!
-//! A *peek* lists the next WorkItems (the queue rows of executions) in claim order, without claiming them.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! A *peek* lists the next WorkItems in claim order, without claiming them.
 
 use super::*;
 

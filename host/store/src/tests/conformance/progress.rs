@@ -1,6 +1,4 @@
 //! Tests of how the progress that a flow reports to the application is stored, and of how long it is kept.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::progress::Progress;

@@ -1,9 +1,7 @@
 //! Tests of projections, which coalesce a source's events into at most one active and one queued WorkItem.
 //!
-//! A WorkItem is the queue row of an execution. The test names call these items the projection's *generations*, which
-//! are unrelated to those of a pack.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! The test names call the active and the queued item the projection's *generations*, which are unrelated to those of a
+//! pack.
 
 use forebay_api::ProjectionStatus;
 use forebay_core::model::pack::Coalescing;

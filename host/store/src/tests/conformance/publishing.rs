@@ -1,10 +1,7 @@
 //! Tests of the store's part in delivering a message: the feed, Publish Admission, outcomes, operator commands and the
 //! shard's lease.
 //!
-//! A shard is a partition of the pending messages, and its *feed* lists their changes in order. *Publish Admission* is
-//! the durable record that an attempt is starting, after which it is too late to cancel the message.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! After Publish Admission, it is too late to cancel a message.
 
 use forebay_core::model::message::{AfterAttempt, TooLate};
 

@@ -1,6 +1,4 @@
-//! Tests of the steps that read and write *records*, the key-value data that flows keep per tenant and pack.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! Tests of the steps that read and write records.
 
 use forebay_core::model::connection::StorageScope;
 use forebay_core::model::flow::FlowChanges;

@@ -1,6 +1,4 @@
 //! Tests of messages that come from the send API instead of a flow, and of their idempotency keys.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_api::SendResult;
 use forebay_core::model::account::AccountStamp;

@@ -1,9 +1,7 @@
-//! Tests of how messages get their place in a shard's *feed*, the ordered list of changes that its owner follows.
+//! Tests of how messages get their place in a shard's feed.
 //!
 //! On a database server, a change waits in the *outbox* table until it gets its sequence number. The tests also cover
 //! feed notifications, and count the round trips from the commit that emits a message to its outcome.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 

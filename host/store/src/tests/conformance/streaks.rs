@@ -1,9 +1,6 @@
 //! Tests of streaks, in which consecutive WorkItems of an ordering lane finish in one commit.
 //!
-//! A WorkItem is the queue row of an execution. Only the lane's first item, the *head*, is claimed. The items behind it
-//! are its *followers*.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! Only the lane's head is claimed. The items behind it are its followers.
 
 use super::*;
 

@@ -1,9 +1,6 @@
 //! Tests that the sweep repairs stuck ordering lanes and leaves healthy ones unchanged.
 //!
-//! An ordering lane is a queue of runs that execute one after another. It is stuck if its *head* (first item) is gone,
-//! or if an item's count of blockers is wrong.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! An ordering lane is stuck if its head is gone, or if an item's count of blockers is wrong.
 
 use super::*;
 

@@ -1,7 +1,4 @@
-//! Tests of the queries and corrections that the store provides to the *watchdog*, a background task that looks for
-//! overdue work and for times that were stored while a clock was ahead.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
+//! Tests of the queries and corrections that the store provides to the watchdog.
 
 use super::flows::next_step;
 use super::*;

@@ -1,8 +1,4 @@
 //! Tests that a slow or blocked database write does not hold up those of other write classes, connections and requests.
-//!
-//! A write class is a category of writes with its own queue, such as leases or intake.
-//!
-//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_api::ServiceWindow;
 use forebay_core::lanes::Envelope;

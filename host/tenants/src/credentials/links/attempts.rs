@@ -17,14 +17,13 @@ use crate::credentials::forms::FormError;
 use crate::credentials::{CredentialId, Credentials};
 use crate::entry::Entry;
 
-/// The kind of the *resources* (versioned documents in the store) that hold the counts. There is one for each tenant
-/// and app.
+/// The kind of the resources that hold the counts. There is one for each tenant and app.
 pub(super) const ATTEMPTS_KIND: &str = "attempts";
 
 /// Time after which the counts start again.
 const PERIOD: Duration = Duration::from_secs(600);
-/// Attempts of all links together. A *link* is a URL at which a customer gets the form, and allows `ATTEMPTS_MAX`
-/// attempts. That alone is no limit, because a tenant's API token can create any number of links.
+/// Attempts of all links together. A link allows `ATTEMPTS_MAX` attempts. That alone is no limit, because a tenant's
+/// API token can create any number of links.
 const LINK_ATTEMPTS_MAX: u32 = 4 * ATTEMPTS_MAX;
 /// Time for which an attempt waits for those that are under way, which is longer than they can take.
 const WAIT_MAX: Duration = Duration::from_secs(30);

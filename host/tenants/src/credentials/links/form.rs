@@ -4,8 +4,8 @@
 //! and accepts what it posts. [`Credentials::connect`] takes fields that the application has collected and sent to the
 //! admin API. Both try the key at the provider, and then store it as the connection's *grant*.
 //!
-//! A *link* is a single-use URL that the application gives to its customer. A stored grant is still *pending* while the
-//! `on_connect` flows of the tenant's packs run with it, because they can refuse it.
+//! A stored grant is still pending while the `on_connect` flows of the tenant's packs run with it, because they can
+//! refuse it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

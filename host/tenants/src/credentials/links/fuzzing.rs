@@ -1,7 +1,6 @@
 //! The part of [`crate::fuzzing`] that reads a browser's requests for links.
 //!
-//! A *link* is a single-use URL at which a customer connects a tenant to a provider, and its *callback* is where the
-//! provider sends the browser afterwards. Anyone can send these requests, so their parsers are exposed to the fuzzer.
+//! Anyone can send these requests, so their parsers are exposed to the fuzzer.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! The public pages of *links*, the single-use URLs at which a customer's browser connects a tenant to a provider.
-//! Intake, the listener for webhooks, passes their requests to [`Credentials::serve_link`].
+//! The public pages of links. Intake passes their requests to [`Credentials::serve_link`].
 //!
 //! `/connect/NAME/TOKEN` opens a link: it sets a cookie, and sends the browser to the provider's consent page.
 //! `/connect/NAME/callback` receives the provider's redirect, or shows the form of an app that asks for a key.

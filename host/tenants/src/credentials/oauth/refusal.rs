@@ -1,6 +1,5 @@
-//! Decides whether the error of an OAuth2 token endpoint says that a *grant* (a customer's consent, and the refresh
-//! token that stands for it) has ended. The customer then has to connect again, whereas other failures are just
-//! retried.
+//! Decides whether the error of an OAuth2 token endpoint says that a grant has ended. The customer then has to connect
+//! again, whereas other failures are just retried.
 //!
 //! Many providers do not use `invalid_grant`, so this looks for phrases in all strings of the body. A wrong guess
 //! corrects itself either way: `refresh` still retries a grant that seems revoked now and then, and it treats a grant

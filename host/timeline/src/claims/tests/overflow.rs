@@ -2,8 +2,6 @@
 //!
 //! Each ordering key gets its own lane (queue of messages) up to a limit. Further keys share an *overflow* lane, in
 //! which each must still be independent and in order.
-//!
-//! The parent module's `Harness` is a shard's index, schedule and claims, without a store or publisher.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,6 @@
 //! Tests of poison messages and outages, against a simulated receiver with default destination settings.
 //!
 //! A *poison message* is one that its destination always fails. Good messages must get past them.
-//!
-//! The parent module's `Harness` is a shard's index, schedule and claims, without a store or publisher.
 
 use std::collections::BTreeMap;
 

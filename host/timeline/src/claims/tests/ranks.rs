@@ -1,9 +1,6 @@
-//! Tests of the order within an unordered lane, and between the two unordered lanes of an endpoint (one destination as
-//! used by one tenant).
+//! Tests of the order within an unordered lane, and between the two unordered lanes of an endpoint.
 //!
-//! A lane is sorted by *rank*: a message's due time, less a *head start* that lets the steps of older runs go first.
-//!
-//! The parent module's `Harness` is a shard's index, schedule and claims, without a store or publisher.
+//! A lane is sorted by rank.
 
 use forebay_core::model::step::StepTag;
 

@@ -1,8 +1,4 @@
 //! Tests that lanes that waited for permits respect the turn budget.
-//!
-//! A permit reserves in-flight capacity for a message. A turn is one round of claiming, which its budget bounds.
-//!
-//! The parent module's `Harness` is a shard's index, schedule and claims, without a store or publisher.
 
 use forebay_core::lanes::BlockReason;
 

@@ -1,6 +1,4 @@
 //! Erasing one person's runs must leave no trace of that person's data, even if the host is killed meanwhile.
-//!
-//! The `scripted` pack performs the operations (`ops`) that each event lists.
 
 use super::*;
 

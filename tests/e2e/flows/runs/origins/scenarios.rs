@@ -1,5 +1,4 @@
-//! The scenarios for the table in `origins.rs`. Each checks one rule for a run of any *origin*, which is what has
-//! caused the run, such as a webhook or a timer.
+//! The scenarios for the table in `origins.rs`. Each checks one rule for a run of any origin.
 //!
 //! A `Stage` starts a host and stops the run under test, the *subject*, just before it executes its script, which is a
 //! list of operations for the `scripted` pack. The scenario then changes something, and releases the subject.

@@ -1,12 +1,11 @@
 //! What a [`Cursor`] has to store when its run suspends or ends.
 //!
-//! An update contains the *unsent* steps, which the guest (the flow's code) has started since the last commit, and the
-//! *receptions* (the order and times) of the outcomes that it has received. With those, a *journal replay* can rebuild
-//! the guest by executing it again. A reception is stored only once it is *settled*, which means that something stored
-//! may depend on it. A *withdrawal* says that the guest no longer waits for a step.
+//! An update contains the unsent steps, which the guest has started since the last commit, and the receptions of the
+//! outcomes that it has received. With those, a journal replay can rebuild the guest by executing it again. A reception
+//! is stored only once it is *settled*, which means that something stored may depend on it. A *withdrawal* says that
+//! the guest no longer waits for a step.
 //!
-//! An *operator's replay* is a new run that has *inherited* a copy of the steps of an ended one. Its first commit also
-//! discards those that it has not reused.
+//! The first commit of an operator's replay also discards the inherited steps that it has not reused.
 //!
 //! Building an update does not change the cursor. [`Cursor::confirm`] does, once the update is stored. New steps that
 //! do not fit in one transaction follow in later ones.
@@ -22,7 +21,7 @@ use crate::model::step::{Relation, StepKind};
 impl Cursor {
     /// Returns what to store when the run suspends, and the messages to send. Call [`Self::confirm`] once it is stored.
     pub fn suspension(&self, context: StepContext<'_>) -> (JournalUpdate, Vec<NewMessage>) {
-        // A successor, in which the flow continues with an empty journal, is stored only when this execution ends.
+        // A successor is stored only when this execution ends.
         let has_successor = self.unsent.back().is_some_and(|last| last.operation.kind() == StepKind::Continue);
         let storable = self.unsent.len() - usize::from(has_successor);
         let count = self.commit_len().min(storable);

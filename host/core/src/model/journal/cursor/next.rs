@@ -154,8 +154,8 @@ impl Cursor {
 
     /// Returns `true` unless an available outcome has to wait for the store.
     fn can_receive(&self, first: &CompletionOrder) -> bool {
-        // A signal is an event that ends a wait, and signals are received in the order of their arrival. A wait that is
-        // not stored yet may find one that has arrived before this one.
+        // Signals are received in the order of their arrival, and a wait that is not stored yet may find one that has
+        // arrived before this one.
         if first.signal.is_some() && self.unsent().any(|(_, operation)| operation.kind() == StepKind::Wait) {
             return false;
         }

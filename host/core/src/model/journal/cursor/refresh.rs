@@ -4,10 +4,8 @@
 //! caller reads the steps that can have changed, and passes them in before the guest resumes. If the guest has seen
 //! anything that contradicts the store, the caller must drop it, and rebuild it by a journal replay.
 //!
-//! The guest is the flow's code, and a journal replay executes it again from the start against the stored steps. Of the
-//! steps that it has started, the *unsent* ones are not stored yet, the *open* ones are stored and not received, and
-//! the *recent* ones are received, but the store may lack their *position*, which is their place in the order in which
-//! the guest received them.
+//! Of the steps that the guest has started, the unsent ones are not stored yet, the open ones are stored and not
+//! received, and the *recent* ones are received, but the store may lack their position.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,9 @@
 //! Retries that a flow requests, because it has found an error in a response that the host took for an answer.
 //!
-//! An example is a rate limit that an API reports in the body of a `200`. The guest (the flow's code) ends when it asks
-//! for the retry. The journal goes back to the point before the guest received the response, and the step is sent again
-//! with the same idempotency key. A journal replay, which executes the flow again against its stored steps, later
-//! brings a new guest to that point. This is possible only while the response is [`Reversible`]: nothing with an effect
-//! has been stored since the guest received it.
+//! An example is a rate limit that an API reports in the body of a `200`. The guest ends when it asks for the retry.
+//! The journal goes back to the point before the guest received the response, and the step is sent again with the same
+//! idempotency key. A journal replay later brings a new guest to that point. This is possible only while the response
+//! is [`Reversible`]: nothing with an effect has been stored since the guest received it.
 
 use std::time::Duration;
 

@@ -71,8 +71,8 @@ impl Cursor {
         }
         let occurrence = self.count_step(operation, digest, limits)?;
         let is_refused = self.refuses(operation);
-        // `Continue` starts the run's successor, a new execution with an empty journal, and ends the guest. The guest
-        // never receives that refusal, so it is noted here that the cancellation has affected the run.
+        // `Continue` starts the run's successor, and ends the guest. The guest never receives that refusal, so it is
+        // noted here that the cancellation has affected the run.
         self.knows_cancellation |= is_refused && operation.kind() == StepKind::Continue;
         let mut marked = operation.clone();
         if let Operation::Request(request) = &mut marked {

@@ -194,8 +194,8 @@ impl MessageSet<'_> {
         }
     }
 
-    /// Carries out a *drain*, in which an operator takes the work off the pack generation `from`. Moves its pending
-    /// actions to the generation `to`, or without one marks them dead. Returns their number.
+    /// Carries out a drain of the generation `from`. Moves its pending actions to the generation `to`, or without one
+    /// marks them dead. Returns their number.
     pub(crate) fn drain(
         &mut self,
         ids: &[MessageId],

@@ -69,7 +69,7 @@ pub(super) struct Entry {
     pub(super) success: Option<AttemptTrace>,
     /// Position in an ordered lane. Negative until the generation is sequenced.
     pub(super) lane_seq: i64,
-    /// For an action, the pack generation (the installed version of the pack) that is to run it, as loaded.
+    /// For an action, the pack generation that is to run it, as loaded.
     pub(super) action_generation: Option<GenerationNumber>,
     /// For an action, the pack generation that this transaction has moved it to.
     pub(super) drained_to: Option<GenerationNumber>,

@@ -1,12 +1,10 @@
 //! Finds what the erasure of a run covers. Both the erasure and its report use this.
 //!
 //! A [`Chain`] is all WorkItems of one run. [`events_of`] finds the Events of a chain and of its descendants, using the
-//! *ancestry* that each WorkItem stores: the path of the chains above it. [`Members`] loads those Events with their
-//! runs, and finds the further chains that must be erased with them, such as the signals that they have sent or
-//! received.
+//! ancestry that each WorkItem stores. [`Members`] loads those Events with their runs, and finds the further chains
+//! that must be erased with them, such as the signals that they have sent or received.
 //!
-//! A *signal* is an Event that starts no flow, but ends the wait of another run. It has a WorkItem that is done from
-//! the start, so it can be listed and erased like a chain.
+//! A signal has a WorkItem that is done from the start, so it can be listed and erased like a chain.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -73,8 +71,8 @@ const SENT_SIGNALS: &str = "
     FROM {batch} {join} signal_event AS event {indexed_by:signal_event_sender} ON sent_by = :run
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}";
 
-/// On a *coalescing* route only the latest event of a source is executed, and it *supersedes* the waiting ones. Those
-/// never ran and so got no tags, which means that an erasure by tag finds them only through this link (ERA-4).
+/// On a coalescing route only the latest event of a source is executed, and it supersedes the waiting ones. Those never
+/// ran and so got no tags, which means that an erasure by tag finds them only through this link (ERA-4).
 const SUPERSEDED: &str = "
     SELECT id AS chain_id, tenant, ancestry
     FROM {batch} {join} work_item {indexed_by:work_item_superseded} ON superseded_by = :run";

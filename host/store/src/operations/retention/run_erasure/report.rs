@@ -1,9 +1,7 @@
 //! Tells a caller what an erasure of runs would delete and what it would leave, without changing anything (ERA-4).
 //!
 //! It follows the same links as the erasure itself (see `family`): to a run's later executions, its children, and the
-//! *signals*, Events that end another run's wait, which it has sent or received. A *remnant* is data that the erasure
-//! leaves although it may concern the same subject, such as the journal (the recorded steps) of a parent run. Every
-//! search is bounded, and the report says so if one was truncated.
+//! signals that it has sent or received. Every search is bounded, and the report says so if one was truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +22,7 @@ use crate::{EventFilter, MessageFilter, PageRequest, StoreError};
 const EVENTS_MAX: usize = 10_000;
 /// Number of remnants of one kind after which a report is truncated.
 const REMNANTS_MAX: usize = 100;
-/// Number of sources whose other Events are searched. A *source* is the object that an event is about.
+/// Number of sources whose other Events are searched.
 const SOURCES_MAX: usize = 32;
 /// Number of IDs that a [`Selection`] shows.
 const EXAMPLES_MAX: usize = 10;
@@ -44,7 +42,7 @@ const ANY_RECORD: &str = "
     SELECT pack FROM scoped_record WHERE tenant = :tenant AND pack = :pack AND change_number IS NOT NULL
     LIMIT 1 {union_all}";
 
-/// Selects the *state* of a source, the value that its runs keep from one event to the next.
+/// Selects the state of a source.
 const STATE: &str = "
     SELECT pack, record_key FROM {batch} {join} scoped_record
         ON tenant = :tenant AND pack = :pack AND scope = :scope AND kind = {record_state} AND record_key = :key";
@@ -208,8 +206,7 @@ impl Report {
             all.extend(members.events);
         }
         self.counts.truncated = seen_events.len() >= EVENTS_MAX;
-        // An Event without a run belongs to a legacy worker, an external program that the pack is replacing. The
-        // erasure works on runs, and so leaves it.
+        // An Event without a run belongs to a legacy worker. The erasure works on runs, and so leaves it.
         self.add(
             RemnantKind::LegacyEvent,
             all.extract_if(.., |event| event.runs.is_empty()).map(|event| event.identity.id),
@@ -275,8 +272,8 @@ impl Report {
         let states: Vec<(PackName, String)> = results.read_with(states, columns!(pack, record_key))?;
         self.add(RemnantKind::State, states.into_iter().map(|(pack, key)| format!("{pack}/{key}")));
         let erased = BTreeSet::from_iter(members.iter().map(|event| event.identity.id));
-        // A webhook with several Events keeps its receipt, the row with its headers, while any of them remains. One of
-        // those is named for each receipt.
+        // A webhook with several Events keeps its receipt while any of them remains. One of those is named for each
+        // receipt.
         let mut siblings: Vec<(i64, EventId)> = results.read_with(siblings, columns!(receipt, id))?;
         siblings.retain(|(_, id)| !erased.contains(id));
         siblings.sort_unstable();
