@@ -179,6 +179,13 @@ async fn notion_token_verifies_only_once_an_administrator_has_stored_it() -> any
     };
     assert_eq!(deliver(TOKEN).await?, 503);
     assert_eq!([offered(TENANT).await?, offered("other").await?], [json!([TOKEN, "secret_stranger"]), json!([])]);
+    assert!(env.forebay(&format!("routes --tenant {TENANT}")).await?.contains(TOKEN));
+    let token = env.api("POST", "tokens", json!({"name": "on-call", "roles": ["operate"]})).await?;
+    let authorization = format!("Bearer {}", token["token"].as_str().with_context(|| token.to_string())?);
+    let request = Request::get(format!("/api/v1/routes?tenant={TENANT}")).header("host", "localhost");
+    let request = request.header("authorization", authorization).body(Default::default())?;
+    let listed = Connection::open(env.harness.admin().address).await?.send(request).await?.json()?;
+    assert_eq!(json!([listed["items"][0]["name"], listed["items"][0]["offered_secrets"]]), json!(["notion", null]));
 
     env.api("PUT", &format!("tenants/{TENANT}/secrets/notion"), json!({"values": [TOKEN]})).await?;
     assert_eq!([deliver("secret_stranger").await?, deliver(TOKEN).await?], [401, 200]);

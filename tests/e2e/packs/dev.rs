@@ -253,6 +253,34 @@ async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
     Ok(())
 }
 
+// ADM-10, ADM-11
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_signs_tokens_in_the_header_the_query_and_the_body() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let presets = [("google-pubsub", "204 No Content"), ("mailchimp", "200 OK"), ("mailgun", "200 OK")];
+    // The keys are never fetched, and the URL is local in case they were.
+    let issuer = Sink::start().await?;
+    let mut routes = String::new();
+    for (name, _) in presets {
+        routes += &format!("[[routes]]\npath = '{name}'\nverify = '{name}'\nsecret = '{name}'\n");
+    }
+    let routes = routes.replacen("secret =", &format!("jwks_url = 'http://{}/certs'\nsecret =", issuer.address()), 1);
+    let sources = scripted_pack(dir.path(), &routes)?;
+    for (name, _) in presets {
+        let fixture = json!({"route": name, "query": "list=7", "body": {"ops": []}});
+        std::fs::write(sources.join(format!("fixtures/{name}.request.json")), fixture.to_string())?;
+    }
+    let mut session = Session::start(dir.path(), &["--send", "mailgun"])?;
+    session.wait_for_output("> mailgun: 200 OK", 1).await?;
+    for (name, status) in presets {
+        session.send_line(name).await?;
+        session.wait_for_output(&format!("> {name}: {status}"), if name == "mailgun" { 2 } else { 1 }).await?;
+    }
+    session.interrupt().await?;
+    assert_eq!(issuer.received().len(), 0);
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_serves_reads_from_fixtures() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
