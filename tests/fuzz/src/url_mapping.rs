@@ -7,7 +7,7 @@
 //! - A URL that gets the credential is below the base URL, for the WHATWG parser and for a server that decodes the path
 //!   before it normalizes it (CRD-3).
 //! - A URL below the manifest's `url` stays below the operator's base URL, whatever that is.
-//! - Without `hosts`, no other URL has a destination (URL-1).
+//! - Without `hosts`, no other URL has a destination, except an `http` link that is sent to its HTTPS base (URL-1).
 
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::DeclaredDestination;
@@ -34,6 +34,15 @@ fn check(input: &[u8]) -> bool {
     let declared = [DeclaredDestination { url: Some(base.clone()), ..name.clone().into() }];
     let mapped = map(&declared, None, &url).map(|(_, path)| path);
     let is_resolved = resolve(&[name.clone().into()], &[(name, base.clone())], None, &url).is_ok();
+    if is_resolved && mapped.is_none() {
+        assert_eq!((base.scheme_str(), reference.scheme()), (Some("https"), "http"), "{url}");
+        assert_eq!(Url::parse(&base.to_string()).unwrap().host(), reference.host(), "{url}");
+        let path = relative_to(&base, &parse(&url).unwrap()).unwrap();
+        if let Ok(sent) = join(&base, &path) {
+            assert_below(&base, &sent.to_string());
+        }
+        return true;
+    }
     assert_eq!(is_resolved, mapped.is_some(), "{url}");
     let Some(path) = mapped else { return false };
     assert_eq!(relative_to(&base, &parse(&url).unwrap()).as_ref(), Some(&path));
