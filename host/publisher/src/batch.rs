@@ -461,10 +461,8 @@ impl Engine {
             rejected_with: report.rejected_with,
             ended_at: finished_at,
         };
-        if let Some(error) = &record.error
-            && !is_aborted
-            && self.failure_log.should_log(started_at + elapsed)
-        {
+        let failure = record.error.as_ref().filter(|_| !is_aborted);
+        if let Some(error) = failure.filter(|_| self.failure_log.should_log(started_at + elapsed)) {
             tracing::warn!(attempt, %error, "delivery attempt failed");
         }
         span.conclude(&outcome, &record);

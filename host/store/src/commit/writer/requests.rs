@@ -146,6 +146,7 @@ macro_rules! requests {
         /// A write, with the channel for its result.
         #[derive(strum::IntoStaticStr)]
         #[strum(serialize_all = "snake_case")]
+        #[expect(clippy::large_enum_variant, reason = "the large variants are the frequent ones")]
         pub(crate) enum Request {
             $($variant($request, Reply<$response>),)*
         }
