@@ -34,7 +34,8 @@ const WRITES: &str = "UPDATE commit_witness";
 /// The start of the guard, which precedes a read outside a transaction.
 const GUARD: &str = "SELECT num_nulls( 1 / ";
 /// The starts of the reads that a timer repeats several times a second. The last one asks for the time.
-const POLLS: [&str; 4] = [
+const POLLS: [&str; 5] = [
+    "SELECT value FROM mark WHERE name = 'gates'",
     "SELECT wake_at FROM work_item",
     "SELECT work_item_id FROM wind_down",
     "SELECT pack, generation, state, total",
