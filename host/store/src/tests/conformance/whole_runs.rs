@@ -188,6 +188,8 @@ async fn replay_that_continues_between_pages_is_listed_once() {
 async fn run_whose_continuation_commits_late_is_listed_once() {
     for (delay_ms, status) in [(10, None), (20_000, None), (20_000, Some(RunStatus::Queued))] {
         let fixture = start().await;
+        // Without this run, the first page of the queued ones would be the last.
+        let (_, oldest) = fixture.deliver("oldest", None).await;
         let (_, continuing) = fixture.deliver("continuing", None).await;
         // The peer's ordinals are higher than all that the first host allocates.
         let peer = fixture.peer(1).await;
@@ -199,7 +201,7 @@ async fn run_whose_continuation_commits_late_is_listed_once() {
 
         let commit = async { assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied) };
         let listed = list_around(&peer, &RunFilter { status, ..RunFilter::default() }, 2, commit).await;
-        assert_eq!(listed, [newer, older, continuing], "{delay_ms} ms, {status:?}");
+        assert_eq!(listed, [newer, older, continuing, oldest], "{delay_ms} ms, {status:?}");
     }
 }
 
