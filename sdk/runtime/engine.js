@@ -3,6 +3,7 @@
 //
 // Node.js runs the engine, because it compiles lazily and so starts at once. The engine's memory then replaces the
 // module's initial data. Nothing else has changed: the table is constant, and the stack pointer is back at its start.
+// Wizer would take the same snapshot, but Wasmtime needs seconds to compile the engine.
 
 import { readFileSync } from "node:fs";
 

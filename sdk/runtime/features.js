@@ -7,6 +7,9 @@
 // - `URL` is a global, and `Date.prototype.toLocaleString` a property that is selected by its last part. If the feature
 //   is not bundled, reading either one throws, even with `typeof`.
 // - `.form` only selects the feature, for example because the SDK's method of that name needs it.
+//
+// The build cannot see a name that is computed at run time. If a missing feature were merely `undefined`, a package
+// would silently fall back to other code.
 
 export const FEATURES = {
   // Differences between the engine and Node.js.

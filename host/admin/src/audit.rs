@@ -5,6 +5,9 @@
 //! of the tenant whose token has made the request, which is why this module also refuses requests ([`check_quota`]). A
 //! tenant's usage is at the level `Overrun` from twice its quota, and at `Runaway` from twenty times.
 //!
+//! An entry has commits of its own. Writing it in the transaction of its change would involve every method of the
+//! store, and some operations take several transactions or none.
+//!
 //! Invariants:
 //! - An entry is durable before the handler runs, so there is no change without one. Its status is added afterwards,
 //!   and stays unknown after a crash, a timeout or a disconnect.

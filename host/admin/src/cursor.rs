@@ -2,7 +2,8 @@
 //!
 //! The lists of events, runs and messages scan a bounded window of an index that all tenants share. The cursor is the
 //! last ID scanned, which can be that of another tenant's row. A keyed permutation of the 16 bytes hides that ID. It
-//! also maps any ID that the tenant passes in to a random one, so the tenant cannot test whether an ID exists.
+//! also maps any ID that the tenant passes in to a random one, so the tenant cannot test whether an ID exists. An index
+//! per tenant would need no encryption, but would slow down every write.
 
 use sha2::{Digest, Sha256};
 

@@ -5,6 +5,9 @@
 //! descriptions to one or two sentences.
 //!
 //! An *operator* administers the host. A token has roles, and is valid either for all tenants or for one.
+//!
+//! An end-to-end test compares all parameters and body fields with `tests/e2e/tenancy/access/options.txt`, so nobody
+//! can add one without deciding on its role.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,6 +11,10 @@
 //!   gets only the origin (URL-2). A *monitor*, whose token has the role `monitor` but not `read`, can list everything,
 //!   so it also loses the keys, tags and results that derive from payloads (ACC-17).
 //! - **Only operators see callback URLs** (ACC-14), because whoever knows one can send a signal to its run.
+//!
+//! Callback URLs are masked instead of withheld, because a flow can put one into any request, message or log, and
+//! withholding all of those would leave nothing to see. A child's failure is withheld from a tenant, because it may
+//! quote a destination that the parent never called.
 
 use std::collections::HashMap;
 

@@ -12,6 +12,11 @@
 //! To change a row, a caller also needs the rights to whatever contains it (ACC-10): a message that a flow has emitted
 //! is part of its run, and runs, state and settings are part of their pack. [`confine`] and `Batch::confine` apply this
 //! rule to every operation, through [`check_change_rights`] and [`check_pack`].
+//!
+//! `application` and `deploy` are not levels between `monitor` and `admin`, and neither makes an operator. `deploy` may
+//! make only the changes that another activation can undo. A drain can repeat writes, a deactivation loses webhooks and
+//! a removal deletes records, so those need an admin. So do undoing the last two, which the next push would otherwise
+//! do, and approving a SQL statement, which would mean nothing if its author could.
 
 use std::fmt::Display;
 use std::str::FromStr;

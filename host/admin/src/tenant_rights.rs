@@ -6,6 +6,13 @@
 //!
 //! A tenant's *own* destination is one named `TENANT.NAME`. Any other is *shared*, and belongs to the operator.
 //! A pack *offers* a flow to tenants and applications by listing it in its manifest's `api.flows`.
+//!
+//! Most of what is stored under a tenant's name, such as an emitted invoice or a record that says "paid", is not the
+//! tenant's to change, and a list of what is forbidden would miss each new case. Where a tenant and an operator can
+//! both set something, its row records who did, so that the tenant cannot undo the operator's decision.
+//!
+//! Whatever a tenant may supply must stay data: it never selects another party's secret, is never expanded as a
+//! template, and reaches SQL only as a parameter that is compared exactly or as a range, never with `LIKE`.
 
 use forebay_api::{self as api, RunStatus};
 use forebay_core::model::ids::{MessageId, WorkItemId};

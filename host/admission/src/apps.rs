@@ -4,7 +4,8 @@
 //! An event that no tenant can take yet is parked until [`Apps::hand_over`] admits it for a tenant.
 //!
 //! A parked event keeps the dedup key that it arrived with. In all other respects it is admitted when it is handed
-//! over, under the route's rules in the version of the pack that is active then.
+//! over, under the route's rules in the version of the pack that is active then. The version that received it may have
+//! been rolled back since, and source keys from its rules would not match the ordering lanes of newer events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -6,6 +6,10 @@
 //! route of an app, the events are grouped by the account that each names.
 //!
 //! This module uses no I/O, clock or random source, so large bodies can be validated on the blocking pool.
+//!
+//! If a signature does not cover the account, anyone who has a signed text could send it under any account. Providers
+//! also sign redirects, tokens and proofs with the client secret, and customers see those. None of them is a JSON
+//! object or array, so only such a body gets an account there.
 
 use std::collections::HashMap;
 use std::sync::Arc;

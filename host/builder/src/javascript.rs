@@ -2,6 +2,10 @@
 //! The component is the engine of sdk/engine with a snapshot of its memory.
 //!
 //! The resulting component is untrusted and validated like any other.
+//!
+//! QuickJS is several times smaller as a component than SpiderMonkey, which shortens compilation and the reset between
+//! calls. Signatures are compiled into the engine. Importing them from the host would be faster, but an upgrade of the
+//! host could then change one during a journal replay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, PipeReader, Write};

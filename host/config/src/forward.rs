@@ -2,6 +2,9 @@
 //!
 //! The table is translated into a pack manifest, which is validated like any other. The operator has never seen that
 //! manifest, so each of its problems is reported under the key of the table from which it derives.
+//!
+//! The table names destinations instead of listing URLs, because pending messages need an identity that survives an
+//! edit.
 
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::destination_lane::Ordering;

@@ -1,4 +1,7 @@
 //! The `[notifications]` section.
+//!
+//! Each host follows its own file. If the setting were in the database, a host that starts with an old file would
+//! disable notifications for all, which is worse than a gap during one rollout.
 
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::operational_events::OperationalEventOptions;

@@ -25,6 +25,11 @@
 //!      ▲                            │
 //!      └──── the clock returns ─────┘
 //! ```
+//!
+//! Keeping the trusted time forever would need no shift of the delays, but every time that is displayed or signed would
+//! have to be converted. The monotonic clock does not survive a restart, so a host that starts alone cannot tell a
+//! clock that is a day ahead from an outage of a day. It believes the clock, because it must recover without an
+//! operator.
 
 mod history;
 

@@ -4,8 +4,8 @@
 //! claims WorkItems, its own queue rows. An Event can be offered to both sides, so the host first *fences* it: it marks
 //! the Event as its own, in a way that legacy workers read as finished.
 //!
-//! The store applies these decisions to locked rows, and `model_check` explores every interleaving of them. See
-//! `docs/design/cutover.md`.
+//! The store applies these decisions to locked rows, and `model_check` explores every interleaving of them.
+//! `store::queue::compat` describes the tables and the modes.
 
 #[cfg(test)]
 mod model_check;

@@ -18,6 +18,10 @@
 //! most 1.75 times the capacity to that, and the minimum one unit per holder.
 //!
 //! A [`NestedLedger`] applies the guarantee again within each holder, for example to a tenant's destinations.
+//!
+//! Round robin alone is not fair: a tenant whose destinations answer slowly is granted no more permits than others, but
+//! keeps each for longer, and soon has them all. A fixed reserve cannot replace the overdraft, because the first holder
+//! would have to leave room for an unknown number of later ones.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -5,6 +5,13 @@
 //
 // GLIBC_MAX fails the build if the binary needs a newer glibc than that. REPOSITORY_URL is recorded in the npm
 // packages, which their provenance requires.
+//
+// glibc is linked dynamically, so that host names resolve as they do for other programs. The binary itself is not
+// reproducible, because it contains paths of the machine that built it.
+//
+// The npm packages contain the binary and have no install script, so they install behind a registry mirror and with
+// scripts disabled, and a lock file covers them. That rules out cargo-dist, whose package downloads the binary from the
+// release page.
 
 import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";

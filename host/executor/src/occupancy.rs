@@ -7,6 +7,10 @@
 //! also execute without a claim, as when a run that is still in memory continues with the response to a step. Such a
 //! run may use a slot that is reserved but idle. Both kinds wait in the same queue. Within a tenant's share, a run that
 //! has its response goes first, because finishing it frees more than starting another would.
+//!
+//! A run that has its response keeps its slot until its commit has ended, so that new runs stay queued while the store
+//! is the bottleneck. Otherwise they would all start at once and fill their lanes, and their first steps would become
+//! messages and need journal replays.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;

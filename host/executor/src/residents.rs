@@ -13,6 +13,11 @@
 //! run that has a cost. So is a short run that may wait for days. Among runs of equal cost the newest goes first,
 //! because lanes serve the oldest first. Executing guests take precedence over all resident runs: when they need
 //! memory, the largest tenant loses its cheapest runs.
+//!
+//! Keeping a resident run `processing` would mean renewing thousands of leases, a crash would count against every
+//! waiting run, and drains, holds and erasure would have to wait for slow APIs. As a mere cache, residency needs no
+//! invalidation. It can hide a flow that is not deterministic until a restart, which is why `pack test` and `dev`
+//! replay journals.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};

@@ -12,6 +12,8 @@
 //! current span, but the [`TraceContext`] that is stored with its Event or message. A *stage* is a child span for one
 //! part of an operation.
 //!
+//! A `tracing` span cannot be backdated, so the time before one can begin, such as that in the queue, is a field of it.
+//!
 //! Invariant: fields are the host's own IDs, configured names, numbers and fixed words, so that no payload or secret
 //! reaches a log or a collector (A13). Log events are never exported, because a guest can put payload data in a log
 //! line or an error message.

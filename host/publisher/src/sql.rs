@@ -15,6 +15,9 @@
 //! | login refused                                 | retriable, refunded     | failed       |
 //! | connection is recalled for another tenant     | retriable, refunded     | not called   |
 //! | statement is missing, unapproved or rejected  | retriable, refunded     | not called   |
+//!
+//! A call is stored as a request because a new kind of step would need its own path through journals, replays, drains,
+//! fixtures and previews.
 
 mod databases;
 mod pool;

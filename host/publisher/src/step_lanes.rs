@@ -5,6 +5,10 @@
 //!
 //! The shard's session decides in `timeline::claims::direct`, and claims a step if it grants the permit. It replies at
 //! once, so no run waits for a busy lane.
+//!
+//! A run that waited for a permit would keep its slot from the runs for other APIs, and its backlog would show in no
+//! lane. The decision can be slightly out of date: a step can pass a message that is still in the feed, and pausing a
+//! lane does not recall one whose commit has begun.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

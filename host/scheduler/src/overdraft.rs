@@ -5,7 +5,8 @@
 //! claims for these, and takes only the rows of tenants that are below their share.
 //!
 //! One claim searches only some of the tenants with a backlog. The scheduler therefore sleeps only after a *pass* over
-//! all of them, during which no work has arrived.
+//! all of them, during which no work has arrived. Keeping slots in reserve instead would help the first tenant that
+//! arrives, but not the second.
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@
 //! Intake opens after the pipeline behind it and closes early, so that admitted webhooks can be processed. The admin
 //! listener opens early and closes late, so that a stuck startup or shutdown can be diagnosed.
 //!
-//! After a rewind (`docs/design/rewinds.md`), `restart` replaces everything from the store onwards.
+//! After a rewind (see `sql::witness`), `restart` replaces everything from the store onwards.
 //!
 //! Invariants:
 //! - A failed startup stops the components it has started, in shutdown order, and reports what has failed.

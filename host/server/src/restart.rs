@@ -1,9 +1,11 @@
-//! Restarts the components of a host after a rewind (`docs/design/rewinds.md`, REW-2). The store notices one by its
-//! witness.
+//! Restarts the components of a host after a rewind (REW-2). The store notices one by its witness (see `sql::witness`).
 //!
 //! Any component may hold something that it derived from the lost commits, so all of them are replaced. The process
 //! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its
 //! shards back without waiting for their leases.
+//!
+//! Clearing a list of caches instead would be wrong as soon as somebody adds a cache. As in a crash, the host does not
+//! wait for the attempts in flight, whose outcomes it could not record.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -5,6 +5,9 @@
 //!
 //! Blobs are response bodies that are stored as files outside the database. They cannot be rebuilt, so those in the
 //! data directory are copied to a directory beside the backup file.
+//!
+//! The copy is made with `VACUUM INTO`, which reads one snapshot, whereas SQLite's backup API restarts whenever another
+//! process writes. The admin API offers no backups, because a token could then download every payload.
 
 mod checksum;
 

@@ -10,6 +10,9 @@
 //! - A takeover succeeds only on a node that has applied every transaction of the previous writer node.
 //!
 //! Neither guarantee depends on a clock. [`WRITER_LEASE`] only keeps hosts from taking the role away from each other.
+//!
+//! A shared lock could not replace the fence's update, because locks are not certified, and a single row would
+//! serialize all commits.
 
 use std::time::Duration;
 

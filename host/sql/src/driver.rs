@@ -2,6 +2,9 @@
 //!
 //! A [`Driver`] is a bare connection. It knows nothing about transactions or failover, which `session` and `primary`
 //! add.
+//!
+//! sqlx mistakes a MySQL text row for the end of the results if its first value has 16 MiB or more. Never select an
+//! unbounded value first.
 
 use sqlx::mysql::{MySqlConnection, MySqlQueryResult};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _};

@@ -7,6 +7,9 @@
 //!
 //! The store's monitor runs the [`holder`] query periodically and passes the result to [`Horizon::record`]. `forebay
 //! doctor` runs it once.
+//!
+//! Remembering where the last claim has ended would avoid only some of the scanning, and would break the order of
+//! claims, because a resumed run becomes ready at its old position.
 
 use std::time::Duration;
 

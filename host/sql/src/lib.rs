@@ -58,6 +58,12 @@
 //!   the `WHERE` it would leave TiDB a join without a key, and so a scan.
 //! - SQLite pads a batch with rows of NULLs, which must have no effect. An `INSERT` skips the rows whose first column is
 //!   NULL.
+//!
+//! # Why there is no query builder
+//!
+//! A builder covers quoting and upserts, which are the easy differences between engines. Join order, row lists that
+//! TiDB accepts, planner constraints and row count checks would still need code for each engine, and plain SQL can be
+//! pasted into `EXPLAIN`.
 
 // Statements and their results.
 pub mod codes;

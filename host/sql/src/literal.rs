@@ -3,6 +3,9 @@
 //! The store sends many statements in one round trip, which MySQL's protocol does not allow for prepared statements.
 //! Values therefore cannot be bound.
 //!
+//! The price is that the server parses every statement, that blobs grow by a third, and that its statement logs can
+//! contain data.
+//!
 //! Invariant: a literal is printable ASCII, and data is copied into it only if [`is_plain`] holds. Every other byte is
 //! written as hex or base64. No value can therefore end its literal, whatever the session's `sql_mode` or character
 //! set.

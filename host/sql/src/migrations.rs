@@ -7,6 +7,9 @@
 //! A binary runs on a newer schema until a migration raises `compatible_from` above the binary's own version. See
 //! "Schema changes" in `docs/development/changes.md`. Checksums keep it from running on a schema that different scripts
 //! built (MIG-3).
+//!
+//! sqlx's migrator holds a session lock, which does not work through a transaction pooler, and refuses a MySQL database
+//! whose migration was interrupted.
 
 mod format_0;
 

@@ -6,6 +6,13 @@
 //! [`Session`](crate::session::Session) has to prevent.
 //!
 //! A client must be dropped after a cancelled request, or an error of the class [`Class::Disconnected`].
+//!
+//! One text with literal values would also take a single round trip, but several times as much of the server's CPU
+//! time. A client of our own could end a whole request with one `Sync` and be somewhat faster, but we would have to
+//! maintain the protocol, the login and the rules for certificates, where a mistake is a vulnerability.
+//!
+//! The server's log must get no values. A unique violation logs its key, so an insert whose key comes from a webhook or
+//! a flow uses `ON CONFLICT`.
 
 pub(crate) mod connection;
 mod frames;

@@ -22,6 +22,10 @@
 //! A firewall or a proxy may stop forwarding on all open connections without closing them. When a transaction fails, each
 //! connection that has been silent for `SILENCE` is therefore given up, instead of costing a timeout of its own. The
 //! server does not notice that either, so the next connection ends the sessions that were left behind (SQL-15).
+//!
+//! Waiting for errors would not be enough: a connection that only reads gets none from a former primary, and neither
+//! does a privileged user's write on a read-only MySQL server. Addresses are tried one at a time, starting with the
+//! last primary, so that a stale server that is still writable cannot win against a slow primary.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

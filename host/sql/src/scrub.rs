@@ -8,6 +8,8 @@
 //! The WAL has the pages as they were committed. `wal_checkpoint::Truncator` empties it.
 //!
 //! The layout of a page is described at <https://www.sqlite.org/fileformat2.html#b_tree_pages>.
+//!
+//! `VACUUM` would remove those copies too, but stops all tenants while it copies the whole file.
 #![expect(unsafe_code, reason = "SQLite has only a C interface for its file layer")]
 
 use std::ffi::{c_int, c_void};

@@ -1,5 +1,6 @@
-//! Detects a rewind (`docs/design/rewinds.md`). After one, a database hands out the same lease epochs, sequence numbers
-//! and versions a second time, so whatever a host has cached about them is wrong.
+//! Detects a *rewind*, in which the database loses commits, as when a lagging replica is promoted or a backup is
+//! restored. After one, a database hands out the same lease epochs, sequence numbers and versions a second time, so
+//! whatever a host has cached about them is wrong.
 //!
 //! Only a value that nobody else advances can reveal a rewind. Each open store is therefore a *writer* with a random
 //! ID, and each of its write connections has a *slot*: a row in `commit_witness`, to which every commit writes its
@@ -7,8 +8,19 @@
 //! commits.
 //!
 //! A write transaction calls [`WitnessSlot::begin`], then [`WitnessCheck::seal`] before its commit, and
-//! [`PendingCommit::confirm`] after it. The store's `rewind` module acts on what is found here, and
-//! `docs/design/rewinds.md` has the argument.
+//! [`PendingCommit::confirm`] after it. The store's `rewind` module acts on what is found here.
+//!
+//! Comparing positions cannot reveal a rewind, because new writes soon pass the old ones. Nor can asking the server:
+//! loading a dump changes neither its identity nor its timeline, and a pooler hides reconnections.
+//!
+//! We assume only that a rewind keeps a *prefix* of the commits. Two rules then make the witness sufficient:
+//! 1. A transaction commits only if the database contains the witness. After losing one commit, a host stores nothing
+//!    more, and never advances its rows again, so the loss stays visible.
+//! 2. A host keeps only what it has committed itself, or has read in such a transaction (`Store::read_witnessed`). A
+//!    plain read could see another host's commit, which may be lost while all of the reader's own survive.
+//!
+//! The rows are compared one by one, because in their sum an unconfirmed commit could hide a lost one. With one row per
+//! host, its connections would wait for each other's commits.
 //!
 //! Invariants:
 //! - On a server, a transaction commits only if the database has every commit that was confirmed to this store before

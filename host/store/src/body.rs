@@ -4,7 +4,8 @@
 //! A body's *owner* is the row that it belongs to, identified by its ordinal.
 //!
 //! A body is split into parts of 1 MiB, so that no row approaches a server's row or packet limit. Each part is
-//! compressed separately. The owner's row stores the body's length, from which the number of parts follows.
+//! compressed separately. The owner's row stores the body's length, from which the number of parts follows. There is no
+//! compression dictionary, so each row can be decoded on its own.
 
 use bytes::Bytes;
 use forebay_platform::env;

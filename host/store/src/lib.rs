@@ -16,9 +16,8 @@
 //! reads use a separate connection pool.
 //!
 //! The database is either a SQLite file or a *server* (PostgreSQL or the MySQL family), which several hosts can share.
-//! A server can have a rewind (`docs/design/rewinds.md`) in a failover. A host notices that through its witness, the
-//! numbers of its own latest commits. A read whose result the host caches is *witnessed*: it is tied to such a commit,
-//! so that the loss of what it has read is noticed too.
+//! A server can lose commits in a failover, so a read whose result the host caches must be *witnessed* (see
+//! [`forebay_sql::witness`]).
 //!
 //! Invariants:
 //! - A write method resolves only after its commit is durable (on SQLite, after the WAL is synced), or with an error

@@ -8,8 +8,6 @@
 //! Events are dropped when the store has no room or time for them, so each host counts those in memory and reports them
 //! by itself.
 //!
-//! For rewinds, see `docs/design/rewinds.md`.
-//!
 //! Invariants:
 //! - Problems with delivering operational events cause no further ones (OBS-7).
 //! - A body contains only the host's own IDs, configured names and counts, and never a provider's data (A13).

@@ -6,7 +6,12 @@
 //!
 //! The tick is the Event's dedup key, so each is stored once however many hosts enqueue it. Only the latest tick is
 //! ever enqueued, which collapses those missed during downtime. At most one tick queues up behind a slow or failing
-//! run, and stands in for all that follow until it starts.
+//! run, and stands in for all that follow until it starts. Coalescing could not bound that queue, because it takes
+//! effect only when a run succeeds.
+//!
+//! After a change of the cadence, only a tick that follows the change fires. That takes both the recorded cadence and
+//! the time of the change. The time alone would drop a tick that was missed during an upgrade, and the cadence alone
+//! would drop one whenever a host with the previous generation has written the cursor last.
 
 #[cfg(test)]
 mod connection_tests;

@@ -7,6 +7,10 @@
 //! A *forward* is a pack without code that copies each webhook to destinations. Forwards follow the configuration
 //! instead: each start activates the configured ones and deactivates those that were removed (FWD-2). On a shared
 //! store, the [`Roster`] tells which of them other hosts still have.
+//!
+//! A forward is activated again because reverting an edit of the configuration would otherwise have no effect: its
+//! earlier generation is already installed. One that the file lacks is not simply closed, because a single host with an
+//! outdated file would then make all answer `404`, and some providers never retry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -11,6 +11,9 @@
 //!
 //! The same reads reveal times that were stored while a clock was ahead, and the watchdog shortens those waits (TL-12).
 //!
+//! A false alarm rebuilds an index, so a tenant must not be able to cause one. Each stage therefore checks whether its
+//! work advances, and not how late it is.
+//!
 //! [`STALL_AFTER`]: forebay_core::watchdog::STALL_AFTER
 
 use std::collections::{BTreeMap, BTreeSet};

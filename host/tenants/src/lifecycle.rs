@@ -6,6 +6,11 @@
 //!
 //! The input of a *suspended* tenant is accepted and processed, but nothing is sent for it. The input of a *disabled*
 //! tenant is refused, and all of its work waits.
+//!
+//! Suspension holds only the output, because a paused lane costs nothing. Refusing the input would lose the webhooks
+//! that providers do not retry. A disabled tenant gets `503`, because a client drops its message after a `401` or
+//! `403`. A name can be used again while hosts still have the old tenant's state in memory, so rate limits, circuits
+//! and backoffs are tied to the tenant's ID.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -4,6 +4,10 @@
 //! destination and a credential, so an operator can express anything that a preset can. The rest of the file holds
 //! sources and test cases.
 //!
+//! Expanding a preset on every read would deliver corrections with each upgrade, but hosts of two versions would
+//! disagree. A configuration file is expanded at each start, which is safe because it has no credentials. An API with a
+//! host per customer has a URL under `.invalid`, so a credential that lacks the host reaches nobody else.
+//!
 //! Invariant: a preset is expanded before a document is stored, and its name is not kept. A later version of a preset
 //! therefore cannot send a stored secret to another host (CRD-18).
 

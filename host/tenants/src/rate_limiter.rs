@@ -10,6 +10,9 @@
 //! A consumer has one block at a time and buckets serve reservations in order, so busy consumers alternate. The
 //! connections of a tenant wait for the total limit one after another, and so get one consumer's share of it (APP-30).
 //!
+//! A shard cannot pace a limit by itself, because reads run on every host and a total limit spans shards. Dividing the
+//! rate by the number of hosts would waste most of it whenever one host has the traffic.
+//!
 //! Invariant: a block is used only within the time that the store has granted it for. `forebay_core::model::rate_limit`
 //! explains why no period then has more requests than the limit.
 

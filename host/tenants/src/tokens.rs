@@ -2,6 +2,9 @@
 //!
 //! A token has the form `fbt.[TENANT.]NAME.SECRET`. It names its own resource, so verifying it takes one lookup in
 //! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.
+//!
+//! A valid token costs no query, so metrics stay readable during an outage of the database. There is no "last used"
+//! time, which would add a write to every read.
 
 use std::collections::HashMap;
 
@@ -64,7 +67,7 @@ impl ResourceCache {
 
     /// Returns `true` if a stored token must be refused until an operator has reviewed it (REW-9).
     ///
-    /// A rewind (`docs/design/rewinds.md`) brings back the tokens that the lost commits have revoked.
+    /// A rewind brings back the tokens that the lost commits have revoked.
     pub fn is_token_suspended(&self, presented: &PresentedToken) -> bool {
         self.get(&presented.key).is_some_and(|token| self.ask_rewinds(|record| record.suspends(&token.resource)))
     }

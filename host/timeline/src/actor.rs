@@ -12,7 +12,7 @@
 //!
 //! A panic is a bug triggered by the shard's data. The trigger may be transient or permanent, so restarts are limited
 //! and use exponential backoff. When they are used up, a host that shares its database *withdraws*: it records that the
-//! shard should be assigned to another host.
+//! shard should be assigned to another host. Exiting the process on a panic would stop the healthy shards too.
 //!
 //! Invariant: a shard has at most one actor. The replacement starts on the same thread, after the panicked actor has
 //! unwound and its tasks have exited. By then the index is closed. The replacement inherits the attempts that are still

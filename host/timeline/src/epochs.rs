@@ -10,6 +10,10 @@
 //! (`placement`) lists the epoch in the database, and extends the deadline, until the last clone is gone. The rules are
 //! in `core::lanes::handover`.
 //!
+//! An attempt names its epoch instead of its host, because a host can forget an attempt, in a rewind or after an
+//! unconfirmed commit. It then simply stops listing the epoch. The price is that such an attempt in a shard that has
+//! moved is recovered only after the epoch's other attempts have ended.
+//!
 //! Invariants:
 //! - No request starts before a heartbeat has listed its epoch, or after that heartbeat may have expired.
 //! - A deadline that has passed is extended only together with the shard's lease. Without that, another owner may have

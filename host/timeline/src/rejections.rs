@@ -4,6 +4,10 @@
 //! shard's owner scans those rows. It compares each fingerprint with that of the credential that it would send now. It
 //! therefore does not matter how, where or when the credential was replaced.
 //!
+//! Waking the messages in the transaction that replaces the credential would miss a rejection that is still in flight,
+//! a host that has yet to load the new key, and a change of a secret's file. Access tokens are no part of a
+//! fingerprint, because rejections and refreshes would then cause each other.
+//!
 //! Invariant: only the host that would make the next attempt compares. Hosts may differ in their configuration or
 //! secret files, and would otherwise keep retrying each other's messages.
 

@@ -390,7 +390,7 @@ impl Shard {
 
     /// Rejects a local index that was derived from commits which the database has lost (REW-3).
     ///
-    /// That happens in a rewind (`docs/design/rewinds.md`).
+    /// That happens in a rewind.
     ///
     /// The index's *witness* identifies those commits. A checkpoint needs no such check, because the commit that
     /// recorded it is later than those that it was derived from, and would have been lost with them.

@@ -6,6 +6,9 @@
 //! its session cannot account for is a *suspect*. A feed that stays stalled restarts the session, and suspects that
 //! last rebuild the index.
 //!
+//! Messages have no SQL index on their due time, which would cost every attempt an update, so the rounds cycle through
+//! the unfinished ones. An index that has lost one message may have lost others, so it is rebuilt rather than patched.
+//!
 //! Invariants that rule out false alarms:
 //! - A suspect's row is read before and after the session is asked, and is the same both times.
 //! - A suspect ages only after the index has applied every change that was stored when it was found. A backlog in the

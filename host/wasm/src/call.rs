@@ -10,6 +10,9 @@
 //!
 //! Fuel, the deadline and the log budget apply to a segment. Only the export `run` can have more than one (see
 //! `instance`).
+//!
+//! Limits per segment mean that a journal replay meets the same limits as the original, so a run that could execute can
+//! always be recovered, however long it is.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

@@ -3,6 +3,10 @@
 //! A few kilobytes of WebAssembly can keep a validator or compiler busy for hours, or make it allocate gigabytes, and
 //! neither can be interrupted. So the host leaves both to a child process that has limits (GST-10).
 //!
+//! No list of static limits covers all such components: types can double at each level of nesting, and two bytes of
+//! data can span a large memory image. The child's time limit is on CPU time, so that a busy host rejects no good pack.
+//! It is no sandbox against bugs in the compiler, because the host runs the code that it returns.
+//!
 //! Invariants:
 //! - The host does not parse a component. It only loads the code that a successful compilation has returned.
 //! - Only a component whose imports and exports match our WIT world is cached, so a cache hit needs no child.

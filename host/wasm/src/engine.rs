@@ -1,5 +1,8 @@
 //! Configuration of the process-wide wasmtime engine and its instance pool.
 //!
+//! Each slot reserves 12 GiB of address space and needs about six mappings, so the largest pool stays within Linux's
+//! default limits.
+//!
 //! Invariants:
 //! - Execution is deterministic, because the host rebuilds a flow's state by executing its code again: threads and
 //!   relaxed SIMD are disabled, and NaNs are canonicalized.

@@ -2,6 +2,9 @@
 //!
 //! It is native, so it needs no toolchain or WebAssembly instance and never copies a body. Like a pack's own code, it
 //! depends only on the event and the manifest, so executing it again gives the same messages.
+//!
+//! With a real component, building the host would need a wasm toolchain or a checked-in binary, and a large webhook
+//! would exceed a guest's limits.
 
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;

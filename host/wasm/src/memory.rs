@@ -11,6 +11,9 @@
 //! An executing guest counts with all of its linear memory. A resident one counts without the part of its pack's
 //! *image* (the initial memory, which is mapped copy-on-write) that it still shares with the other instances. For a
 //! pack with large libraries, that part is most of the memory.
+//!
+//! A guest waits inside `memory.grow`. Denying the growth would let it observe the host's load, and a journal replay
+//! would then diverge.
 
 use std::collections::HashMap;
 use std::pin::pin;

@@ -1,4 +1,6 @@
-// `Event`, `CustomEvent` and `EventTarget`. As in Node.js, targets form no tree, so events do not propagate.
+// `Event`, `CustomEvent` and `EventTarget`. As in Node.js, targets form no tree, so events do not propagate. Like
+// `structuredClone` and `assert`, they are our own, because the packages for them are inexact or bring dozens of
+// dependencies.
 
 import { install } from "../install.js";
 

@@ -1,5 +1,5 @@
-//! Hosts whose database has a rewind (`docs/design/rewinds.md`). They must notice it, report the lost interval, and
-//! hold what has survived until it is released.
+//! Hosts whose database has a rewind. They must notice it, report the lost interval, and hold what has survived until
+//! it is released.
 //!
 //! All messages have one ordering key and a number as their body. Message 0 is stored while its destination is paused.
 //! The commits that are lost resume the destination and deliver it, so afterwards it is pending in SQL, but finished

@@ -2,6 +2,9 @@
 //!
 //! A shared destination is one that the operator has configured for all tenants. A binding gives one tenant its own
 //! base URL, credential or rate limit there, and is also what allows that tenant's tokens to send to it.
+//!
+//! A tenant's token may not use these operations: a binding has the operator's rate limit, and could redirect requests
+//! that are signed with a shared secret.
 
 use axum::Json;
 use axum::extract::State;

@@ -2,6 +2,9 @@
 //!
 //! `GET /api/v1/stats` always returns the counts and the [`Rewinds`](forebay_api::Rewinds). The other parts cost
 //! further queries, so a client has to ask for them.
+//!
+//! A tenant's token gets no statistics. The counters have no tenant, and adding one would make every group commit
+//! update a row per tenant.
 
 use std::collections::BTreeMap;
 

@@ -6,6 +6,11 @@
 //! The *budget* bounds the requests and bytes that wait for the store, and a *permit* is a share of it. Which tenant
 //! *owns* (has connected) an account is cached on each host, and `Apps::sync` brings that cache up to date.
 //!
+//! Each account's events become an ordinary webhook, so deduplication, ordering, signals, quotas and forwards need no
+//! second implementation. With one transaction for the request, one tenant's busy ordering lane or full share would
+//! fail all the others. A request first hands over a page of its account's parked events, because a busy account would
+//! never catch up if it always parked behind them.
+//!
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
 //! - A flood of events for unknown accounts cannot fail the request for the others. Those events come last, wait for

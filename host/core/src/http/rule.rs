@@ -2,6 +2,11 @@
 //!
 //! A rule sees only the first [`PREFIX_BYTES_MAX`] bytes of a body, so the result does not depend on how the body was
 //! split into chunks, and a download is not held up.
+//!
+//! Rules belong to the destination rather than to a flow, because a message has no flow, and only the host can replace
+//! a token or postpone the tenant's other requests. A rule only chooses one of the verdicts that a status can have, so
+//! retries, refunds and throttling need no further case. It must name its statuses, so that the host reads ahead in few
+//! responses.
 
 use std::time::Duration;
 

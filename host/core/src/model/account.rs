@@ -6,6 +6,13 @@
 //! A run stores records and state in its [own scope](AccountStamp::scope). The tenant and its connections named
 //! `default` are one *household*: they also read each other's scopes, and share ordering lanes and timers. A program
 //! with one connection to each app therefore need not know of scopes. Any other connection is on its own.
+//!
+//! The account is known before anything is stored, and each row has the scope of its writer, so refusing a grant undoes
+//! nothing: its scope is deleted. A run of the tenant reads several scopes instead of taking that of "the" connection,
+//! which would lose it its own data whenever that connection changed.
+//!
+//! A first connection derives its dedup keys, idempotency keys and seeds as the tenant does, because others have stored
+//! those digests, and connections from earlier formats must keep them.
 
 use std::collections::BTreeMap;
 

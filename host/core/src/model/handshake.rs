@@ -1,6 +1,9 @@
 //! Provider-specific challenges that verify a URL before webhooks are sent to it.
 //!
 //! A handshake is not a webhook and is never stored.
+//!
+//! Signature schemes are data, but handshakes have too little in common, so a new one needs a release. Leaving them to
+//! packs would run guests for unverified requests.
 
 use super::names::SecretName;
 

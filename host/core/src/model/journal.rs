@@ -19,6 +19,13 @@
 //! There are two kinds of timer. The *flow's timer* (or guest's timer) is the timeout with which it awaits its steps,
 //! and becomes a step only if it fires. A *timer message* is a delayed message that ends a step, such as a sleep, when
 //! it is due.
+//!
+//! The order of the commits cannot define that of the completions, because different hosts record the outcomes. Until a
+//! reception is stored, nothing outside the guest has seen the order, so a journal replay is free to choose another.
+//!
+//! Everything that a flow can wait for is a step, so there is one order of completions and one way to resume, and any
+//! step can race any other. A run waits for its outstanding requests before it ends. Otherwise the next event of its
+//! source could overtake them, and an operator's replay would not know whether to repeat them.
 
 mod amendments;
 mod clock;

@@ -1,8 +1,12 @@
 //! The idempotency keys of a run's requests and messages, by which a receiver recognizes a repetition (STP-14).
 //!
 //! A key is a hash of the run's identity, of what is sent, and of how often the run has sent the same before. It
-//! depends on no time, ID or step number. It therefore survives a rewind (`docs/design/rewinds.md`), after which the
-//! run executes again and may start parallel steps in another order.
+//! depends on no time, ID or step number. It therefore survives a rewind, after which the run executes again and may
+//! start parallel steps in another order.
+//!
+//! Random values derive from the same identity, because client libraries make idempotency keys of their own from them.
+//! The price is that an identical webhook gets the same keys and values after its first Event has been deleted, since
+//! nothing tells it from one that a rewind has lost.
 
 use std::collections::BTreeMap;
 use std::fmt;

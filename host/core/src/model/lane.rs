@@ -16,6 +16,12 @@
 //!                                          └────────┘ blockers -= 1
 //! ```
 //!
+//! Eligibility is stored so that a claim reads only the rows that it takes. Checking each candidate for predecessors
+//! would get slower as the backlog grows.
+//!
+//! Positions derive from the clock, but always increase within a lane. They thus approximate the order of arrival
+//! across lanes without a shared counter, and do not restart at zero if a lane's row is lost.
+//!
 //! Invariants:
 //! - A non-empty lane has a head: the item with the lowest position.
 //! - An item is blocked until it heads all of its lanes; `blockers` counts the lanes it does not head.

@@ -20,6 +20,9 @@
 //! handed off to a new run.
 //!
 //! A step that is a request or a sleep can travel as a message too.
+//!
+//! If claiming and admitting were one stage, either every waiting message would need a write, or a cancelled one could
+//! be sent.
 
 mod lifecycle;
 pub mod limits;

@@ -5,7 +5,9 @@
 //! rows, and use the functions here to decide on the changes and the response.
 //!
 //! A *round* lets a flow delete what a provider no longer has. The flow begins a round, writes every record that still
-//! exists, and then deletes those that have not been written since the round began (REC-3).
+//! exists, and then deletes those that have not been written since the round began (REC-3). A flow begins a round
+//! explicitly, because one can span successors and children. It is a counter under the lock on the records, and so
+//! depends on no clock.
 
 use bytes::Bytes;
 use macro_rules_attribute::apply;

@@ -1,9 +1,12 @@
 //! Tells the work that a database contained after a rewind from the work that has been added since (REW-10).
 //!
-//! The commits that a rewind (`docs/design/rewinds.md`) has lost may have carried out or cancelled whatever is
-//! unfinished in the restored data, so hosts hold it until an operator releases it. Marking each row would take a
-//! transaction of any size. The record of the rewind has a [`RestoredWork`] instead, with which a host checks each row
-//! that it is about to act on.
+//! The commits that a rewind has lost may have carried out or cancelled whatever is unfinished in the restored data, so
+//! hosts hold it until an operator releases it. Marking each row would take a transaction of any size. The record of
+//! the rewind has a [`RestoredWork`] instead, with which a host checks each row that it is about to act on.
+//!
+//! A run is held as a whole, and not only at its unsafe writes, because it may have been cancelled. It then starts no
+//! child or successor, so the bounds never have to grow. No rewind is presumed harmless, because the lost commits may
+//! be those of a host that never returns.
 
 use serde::{Deserialize, Serialize};
 

@@ -3,6 +3,9 @@
 //! During an outage, a delay stops doubling at a tenth of the sum of the earlier delays, so that work resumes soon
 //! after the outage ends (LAN-5). That sum is computed from the number of failures, and is not read from a clock. It
 //! therefore includes no clock jump, and no time in which delivery was paused or the host was stopped.
+//!
+//! A backoff that only doubled could wait for as long again as the outage has lasted. Refunded attempts are unlimited
+//! in number, so only their waits are computed from the clock.
 
 use std::time::Duration;
 

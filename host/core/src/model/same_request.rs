@@ -5,7 +5,8 @@
 //! happen when a run has moved to a new version of its pack.
 //!
 //! A client library puts its version into its headers, so every update of a dependency changes the digests of all its
-//! requests. Stored digests and keys never change. Instead, the operations themselves are compared.
+//! requests. Stored digests and keys never change. Instead, the operations themselves are compared. A step that matches
+//! keeps its stored digest and idempotency key, so the keys of later steps do not depend on the generation.
 
 use std::sync::LazyLock;
 

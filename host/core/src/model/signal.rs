@@ -2,7 +2,8 @@
 //!
 //! A *signal* is an event that starts no flow, but ends one wait with the same [`SignalAddress`]. A flow can also
 //! create a secret callback URL and give it to a provider. A request to that URL becomes a signal whose key derives
-//! from the URL's [`CallbackToken`].
+//! from the URL's [`CallbackToken`]. A token's secret comes from the host's generator. The guest's random numbers would
+//! not do, because an exported fixture reveals them.
 
 use std::fmt;
 use std::str::FromStr;

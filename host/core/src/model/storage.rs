@@ -3,6 +3,11 @@
 //! Reaching the quota stops new input, but not the work that was accepted before. That work can store more, so two
 //! higher levels stop what could otherwise grow without end. No level deletes anything. Only the journals of
 //! successful runs give way, well before the quota is reached (QUO-6).
+//!
+//! Failing accepted work would drop what was acknowledged, and stopping it at the quota would strand every backlog that
+//! has reached it. Bytes count before compression and without indexes, so that a tenant can predict the number, and it
+//! is the same on every engine. The check locks nothing, so concurrent transactions can exceed a quota by up to the
+//! hosts' admission budgets.
 
 use std::ops::{Add, AddAssign, Neg};
 

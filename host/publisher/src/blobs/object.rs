@@ -1,7 +1,8 @@
 //! Writes the contents of one blob, part by part, to a directory, a bucket or the database.
 //!
 //! A file is written under its final name, because its row says whether it is complete. The ID of a multipart upload is
-//! recorded before its first part. Whatever a crash leaves behind can therefore be found from the row.
+//! recorded before its first part. Whatever a crash leaves behind can therefore be found from the row. The uploads of
+//! the `object_store` crate would instead leave temporary files and parts that nothing refers to.
 
 use std::io;
 use std::path::Path;

@@ -13,6 +13,10 @@
 //!
 //! A location within a SQLite store's data directory is copied with it, so the copy takes over at once. Its `owner`
 //! still shows that it is a copy, whose work must be held (REW-11).
+//!
+//! The wait for a takeover starts again with each renewal. A copy thus never takes over from an original that is in
+//! use, whereas a database that has replaced the original does so unaided. Until then its discarded rows stay, so that
+//! an erasure does not end early.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

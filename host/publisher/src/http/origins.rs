@@ -8,6 +8,9 @@
 //!
 //! To prevent that, an origin may start a request only while it has fewer in flight than all origins together leave
 //! free. That gives half of the lane to the first one, and a quarter to a second.
+//!
+//! A pack's `hosts` belong to a destination because every request needs a lane. To make one independent of the API, a
+//! pack gives it a destination of its own.
 
 use std::collections::HashMap;
 use std::time::Duration;

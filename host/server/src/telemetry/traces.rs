@@ -1,7 +1,8 @@
 //! Export of spans over OTLP/HTTP, configured by the standard `OTEL_*` environment variables.
 //!
 //! Spans pass through a bounded queue to a dedicated thread, and are dropped if the queue is full. A slow or dead
-//! collector therefore never delays work.
+//! collector therefore never delays work. The OpenTelemetry SDK reads its own clock and random numbers, and owns that
+//! thread. This exception to A3 is harmless, because no decision depends on a span.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

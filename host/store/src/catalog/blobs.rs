@@ -11,6 +11,11 @@
 //!      └───────────────────────^
 //! ```
 //!
+//! A blob's ID can travel between a parent and its children in any encoding, so the host cannot track its uses, and
+//! keeps it for their whole group. Reference counts would save retention's scan, but every deleted run would pay for
+//! them, and blobs are few. Each attempt has its own blob so that a host that has lost its shard cannot overwrite the
+//! next owner's.
+//!
 //! Invariants:
 //! - A row exists before its object does, and until the object is gone, so a crash leaks nothing (BLB-2).
 //! - A blob counts towards its tenant's usage until it is discarded. While it is being written, it counts with the size

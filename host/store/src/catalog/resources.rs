@@ -6,6 +6,9 @@
 //! a tombstone, or *purged*, which deletes its row. A purge is written to a log instead, from which the other hosts
 //! learn of it.
 //!
+//! The log has only IDs, because tombstones would retain the names of erased tenants. The counter serializes writes,
+//! which suits operators' changes and token refreshes, but nothing that happens for each message.
+//!
 //! Invariants:
 //! - Versions increase across all resources, in commit order, and are never reused.
 //! - A change with an expected version applies to exactly that version or not at all.
@@ -37,7 +40,7 @@ pub const SECRET_KIND: &str = "secret";
 pub const SCHEDULES_KIND: &str = "schedules";
 /// Resource kind of API tokens.
 pub const TOKEN_KIND: &str = "token";
-/// Kind and name of the resource that records rewinds (`docs/design/rewinds.md`).
+/// Kind and name of the resource that records rewinds.
 pub const REWINDS_KIND: &str = "rewinds";
 
 const PAGE_ROWS: u32 = 1_000;

@@ -13,6 +13,9 @@
 //!
 //! A cancelled flow may compensate, and the cancellation must spare what it starts for that. A timer's `shielded_depth`
 //! is the number of its ancestors, from the root down, for which it is part of a compensation.
+//!
+//! A replaced timer's message is not cancelled if another transaction has locked it. That one may be creating the
+//! timer's WorkItem, for which it needs the ordering lane, so waiting could deadlock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;

@@ -5,6 +5,9 @@
 //! such as an open circuit breaker, which hosts raise while it lasts. There is one row per kind and subject, so a storm
 //! raises counts without adding rows.
 //!
+//! A message for each failure would double the load during a mass failure. Counting in memory would lose failures in a
+//! crash, and scanning for recently finished rows would miss late commits and need another index.
+//!
 //! Invariants:
 //! - A failure is counted by the transaction that records it, and subtracted by the one that stores its report.
 //! - Reports are at least an interval apart across all hosts, by a compare-and-swap on the time of the last one.

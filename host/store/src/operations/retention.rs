@@ -11,6 +11,8 @@
 //! - an Event, its WorkItem, any replays and the reads that they have recorded, plus the receipt (the row of the
 //!   webhook) if this is its last Event
 //!
+//! Dropping daily partitions instead would not be portable, and one pending message would keep a whole partition alive.
+//!
 //! Invariants:
 //! - Eligibility is decided under row locks. The initial scan only selects candidates.
 //! - An Event is retained as long as any of its messages is, so references to Events never dangle.

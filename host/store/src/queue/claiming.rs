@@ -12,6 +12,8 @@
 //! `sort_key` is a ready row's position in its lane, which approximates its time of arrival. It is the due time of a
 //! delayed row, and the lease expiry of a processing one. A run that waits for a step becomes claimable when
 //! `flows::resume` makes it ready.
+//!
+//! TiDB cannot skip locks, so claims there wait for each other for one round trip.
 
 use std::time::Duration;
 

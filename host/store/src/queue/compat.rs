@@ -1,4 +1,4 @@
-//! Compatibility with legacy workers, which claim Events instead of WorkItems. See `docs/design/cutover.md`.
+//! Compatibility with legacy workers, which claim Events instead of WorkItems.
 //!
 //! During a cutover, a pack takes its work over gradually, and each Event must run on only one of the two sides. To
 //! *fence* an Event is to mark it as the pack's, so that legacy workers leave it alone.
@@ -9,6 +9,14 @@
 //! A cutover begins in `legacy` mode, in which only legacy workers run and new Events get no WorkItem. The *backfill*
 //! creates the missing ones before the pack starts to claim. A mirror can also end without a claim: it is *superseded*
 //! if it is skipped for a later event of its source, and *dead-lettered* if an operator ends it as failed.
+//!
+//! The table is separate so that Events stay immutable and compressed, and a worker needs rights on only one table and
+//! sees nothing from before the cutover. The price is a copy of each body during a cutover. A claim has locked its
+//! WorkItems before it knows their Events, so it skips locked Events and treats them as leased, which prevents
+//! deadlocks as locking the Event first would.
+//!
+//! To remove the feature, delete each crate's `compat` module, the `cutover` command and the calls that the compiler
+//! then reports. Drop `cutover`, `legacy_event`, `scheduler_lease` and `work_item.mirror` in a later release.
 //!
 //! Invariants:
 //! - A mirror is claimed, superseded or dead-lettered only while its Event is locked, and is fenced by the same commit.

@@ -6,7 +6,8 @@
 //! ones finish, and further crashes count only against the cause. Its executor eventually fails it.
 //!
 //! An outage of the database makes every lease expire. So no crash is counted if the claiming host has seen an outage
-//! since that lease was last renewed.
+//! since that lease was last renewed. Nor is the count reset, so outages only delay the verdict. A run that brings down
+//! the database itself looks innocent, and an operator has to cancel it.
 
 use std::time::Duration;
 

@@ -9,6 +9,8 @@
 //!
 //! On a coalescing route, only the latest event of a source matters, and it *supersedes* the waiting ones, which end
 //! without executing. A projection has a lane of its own for each route and source.
+//!
+//! The matches on an origin have no wildcards, so a new origin does not compile until each rule covers it.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,8 @@
 //! A busy run keeps changing, so the drain *pauses* it first: the run is delayed, and its epoch is incremented. As with
 //! a cancellation, the new epoch makes the store refuse the result of the current execution, which has had no effect
 //! yet. Requests in flight end as usual. A pause is only a delay, so the run goes on by itself if the drain does not
-//! come back.
+//! come back. Waiting for the run's next suspension would not work, because a resident run passes through one in
+//! microseconds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

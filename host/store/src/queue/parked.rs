@@ -6,6 +6,9 @@
 //! An event is also parked if its account has a tenant that cannot take it now, for example because that is disabled or
 //! over its quota. The column `tenant` is empty if the account was unknown. Only those events expire.
 //!
+//! Parked events have tables of their own. As Events of a special tenant, they would need exceptions in every listing,
+//! quota and coverage check.
+//!
 //! Invariants:
 //! - Every change first locks one row, so ordinals are in commit order, and the totals per account and app are exact.
 //! - One transaction creates an Event and deletes its parked row. Hosts can therefore hand over the same page at once,

@@ -3,9 +3,11 @@
 //! A run is *outdated* if its generation is no longer the active one. [`Rule`] decides whether such a run moves, and
 //! [`StayReason`] lists why it may not.
 //!
-//! The claim of an outdated run moves it instead of leasing it. That covers every origin, and needs no agreement between
-//! hosts, because it reads the active generation from the database. An activation also goes through the runs and timers that
-//! exist, so that it can report them, and so that their generation can retire even if it cannot be loaded.
+//! The claim of an outdated run moves it instead of leasing it. That covers every origin, and needs no agreement
+//! between hosts, because it reads the active generation from the database. An activation also goes through the runs
+//! and timers that exist, so that it can report them, and so that their generation can retire even if it cannot be
+//! loaded. Creating every run on the active generation would not be enough, because another can be activated while it
+//! is queued.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Tests of rewinds (`docs/design/rewinds.md`).
+//! Tests of rewinds (see `commit::rewind`).
 //!
 //! A host notices a rewind by its witness. The tests simulate the loss by moving a witness back, which is all that a
 //! store can see of it.

@@ -3,6 +3,14 @@
 //! An app is a shared credential: an OAuth2 client with an `authorize_url`, or a form. A connection's credential stores
 //! only its grant. [`Credentials::open`] adds the rest from the app, and [`Credentials::seal`] encrypts it for the store.
 //!
+//! Because apps and grants are credentials, destinations, refreshes, rekeying and erasure need no special case, and
+//! rotating a client secret is one write. A connection does record the client ID that its grant was given to, because
+//! the refusal to change the client of an app with connections can race with a new one. A grant is thus never sent with
+//! another client's secret, and then mistaken for revoked.
+//!
+//! The claim on an account is a column of the grant's row, so whatever deletes the grant releases it. A separate table
+//! would need a second write, and a repair after a crash between the two.
+//!
 //! Invariant: a connection's account is a unique key in the store, so an account has at most one tenant per app.
 
 use std::collections::BTreeMap;

@@ -3,6 +3,10 @@
 //! Each [`Access`](crate::Access) with such a credential has an [`AwsSigner`], which signs every *hop* just before it
 //! is sent. A hop is the request itself, or one of the redirects that follow it.
 //!
+//! Signing is a sender's last change to a hop, because AWS refuses an unsigned `x-amz-` header, and the idempotency
+//! header may be one. The URL is rewritten in canonical encoding, because AWS encodes it anew before checking, whereas
+//! some compatible servers take it as it arrives.
+//!
 //! Invariants:
 //! - A signature covers the host of its hop, the method, the URL and the final headers, so it is good for nothing else.
 //! - The region and service come from the credential or the base URL, never from a guest.

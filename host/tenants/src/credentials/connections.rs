@@ -7,6 +7,10 @@
 //!
 //! A token that expires and an app that changes alter the status without any write. Every host therefore scans for such
 //! connections, and rewrites their documents. A crash loses nothing, because the next scan finds the same difference.
+//!
+//! Rewriting an app's connections together with the app would make that transaction unbounded. Hosts with different
+//! keys or clocks must not contradict each other forever, so one that cannot decrypt the app assumes the status that
+//! was last reported, and only a new grant undoes an expiry.
 
 use std::sync::Arc;
 use std::time::Duration;

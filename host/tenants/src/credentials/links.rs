@@ -17,6 +17,19 @@
 //! Packs can have *connect flows*, which run with a newly stored grant and refuse it by failing. A link waits briefly
 //! for them, so that it can tell the customer the result.
 //!
+//! A signed, stateless link would still need a write to be single-use. Links inside the credential would create
+//! connections for customers who never consent, and compete with refreshes for its row. A link's token and its `state`
+//! begin with the tenant's name, by which a host finds the resource in its cache. The provider thus sees that name.
+//!
+//! | Attack | Defence |
+//! |---|---|
+//! | Sending a victim the provider's URL, or the attacker's callback | A cookie ties the `state` to the browser |
+//! | Sending a victim the attacker's unopened link | The link's `origin` |
+//! | Injecting a stolen code | PKCE, unless the provider refuses it |
+//! | A provider that obtains another's code | A redirect URI for each client, and `issuer` |
+//! | Changing the token endpoint while a link is open | The link records the client ID and endpoints |
+//! | An open redirect | Return URLs are compared as text, and a tenant sets none |
+//!
 //! Invariants:
 //! - Each transition is a compare-and-swap, so a link is opened once and a code is exchanged once.
 //! - A request without the transition's secrets writes nothing, and so cannot spoil another browser's link.

@@ -7,6 +7,14 @@
 //! A phase with nothing to do is skipped. The phase is part of the credential's document, so it changes atomically with
 //! the grant. `supervisor::connections` runs the flows, and [`super::removal`] revokes.
 //!
+//! Each overlap of phases would do harm. Disconnect flows would unsubscribe with a new grant, a slow host could
+//! subscribe after another has unsubscribed, and a late revocation could end the next grant. The children, timers and
+//! messages of a disconnect flow can outlast its phase, so they end once there is a later grant. Cancelling them with
+//! the phase would also stop their cleanup at other destinations.
+//!
+//! A failed connect flow refuses the grant, because it may be the only check of a key, and a tenant can cancel its own
+//! runs. No disconnect flows run for a refused grant, since they could remove the previous grant's subscriptions.
+//!
 //! Invariants:
 //! - The phases of a connection do not overlap. A consent is refused during one, and disconnecting waits for connecting
 //!   to end.

@@ -12,6 +12,10 @@
 //! A credential may be a connection. Its app is an OAuth2 client, or a *form* into whose fields the customer enters a
 //! key or a client of its own.
 //!
+//! If a host dies after the provider has rotated the token, or the response is lost, the only stored token is spent,
+//! and a strict provider revokes the grant. No client can prevent that. Probes are needed because some providers send
+//! `invalid_grant` during an outage.
+//!
 //! Invariants:
 //! - A new access token is used only after its refresh token is durable.
 //! - A failure never erases the refresh token, and a response without one keeps the old one.

@@ -8,6 +8,10 @@
 //! An app's `account` and `api_url` are templates, filled in from the response and from *variables* such as `{shop}`,
 //! which are given when the tenant connects. An API URL is *fixed* if it needs only variables. Otherwise, it must be at
 //! one of the app's `api_hosts`.
+//!
+//! A tenant that claims an account can read its events, so only a party that the operator trusts may name one. The
+//! callback's query may not, because the browser controls it, and nor may the token endpoint of a tenant's own
+//! credential.
 
 use forebay_api::OAuth2Spec;
 use forebay_core::model::url::{self, UrlError};

@@ -8,6 +8,9 @@
 //! Nothing is offered while the key has a claim. The key's KEY record in RocksDB names its first member, and counts
 //! them all.
 //!
+//! A destination without `ordering` keeps all of its keys this way, so that their number does not decide how many
+//! requests its receiver gets at once.
+//!
 //! Invariants, which hold whenever a batch has committed:
 //! - A key has a KEY record if and only if it has members.
 //! - A key's first member is offered if and only if the key has no claim.

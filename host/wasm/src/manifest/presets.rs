@@ -6,6 +6,9 @@
 //!
 //! A route with an `app` receives the webhooks of all tenants at one URL, and finds the tenant by the provider's
 //! `account` that each event names.
+//!
+//! Deduplicating by the body's hash merges distinct events that have identical bodies, so a preset does that only if
+//! the provider's bodies contain an ID or a timestamp.
 
 use forebay_toml_schema::Report;
 use serde_json::{Map, Value, json};

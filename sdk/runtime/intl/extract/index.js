@@ -2,7 +2,12 @@
 //
 // ICU's logic for choosing a pattern is large, and changes between releases. Instead of reimplementing it, the build
 // formats known values with each combination of options and stores the shapes of the results. The runtime only fills
-// them in. docs/design/intl.md has the reasons.
+// them in.
+//
+// A pack must give the result that its author saw in Node.js, or an error. With ICU in the host, an upgrade could
+// change a formatted string, and a journal replay would diverge. FormatJS would add over ten megabytes to a pack, and
+// use up a call's fuel on a few dates with zone names. The price of asking Node.js is that two of its releases can
+// build slightly different packs, so run `make campaign NAME=intl` for each new one.
 
 import { createHash } from "node:crypto";
 import { existsSync, mkdirSync, readFileSync, readdirSync, renameSync, writeFileSync } from "node:fs";

@@ -8,6 +8,9 @@
 //! cannot keep new ones out of the lane. The run then goes to the back of the lane. It may be evicted from memory
 //! there, and then needs a journal replay. The number of steps between two resets therefore grows with the run, which
 //! keeps the total length of its journal replays linear.
+//!
+//! A request carries the seniority as a duration, its head start, which means the same on the clocks of the host and of
+//! the database.
 
 use crate::model::time::Timestamp;
 

@@ -7,6 +7,8 @@
 //! an *open* request, which is one whose outcome the guest has yet to receive. The cursor compares the timer with the
 //! time at which an outcome arrived, and not with the time at which the run resumes, so a slow host never causes a
 //! timeout.
+//!
+//! A timer costs no write unless it fires: a suspension only sets `work_item.wake_at`, in a row that it writes anyway.
 
 use std::time::Duration;
 

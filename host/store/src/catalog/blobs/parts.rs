@@ -3,6 +3,9 @@
 //! They share `component_chunk` with the components of packs and large requests, since all are immutable values that are too large for a
 //! row. A part's `digest` is its blob's ID, padded with zeros, and its `position` is its offset in the blob.
 //!
+//! A blob stays here until it is discarded. Moving it to the object store later would need a lock between hosts, and
+//! would save little: outages are rare, and the quota counts the blob either way.
+//!
 //! Invariants:
 //! - Parts are added from the start and deleted from the end, so a blob that has any has the one at position 0.
 //! - No part is added to a discarded blob, and its row is deleted after its parts (BLB-5).

@@ -7,6 +7,9 @@
 //!
 //! A command such as a cancel gives the message a new `seq`, so that it appears in the feed again. Retention *trims*
 //! the feed by deleting finished messages, and records the highest `seq` that it has deleted.
+//!
+//! Admissions and outcomes get no `seq`, which would add two index updates to every attempt. Retention does not wait
+//! for checkpoints to catch up before it trims, because one forgotten checkpoint would block it.
 
 use forebay_core::model::message::MessageEntry;
 use forebay_sql::{Engine, ReadBatch, columns, query};

@@ -5,6 +5,13 @@
 //! a reserved owner such as `_acme`. It therefore has a queue (Destination Lane) and a usage counter of its own, and is
 //! unaffected by the tenant's API tokens, state, quota and erasure.
 //!
+//! If a notification belonged to the tenant that it is about, each of those would need an exception. If all had one
+//! owner, they would share a lane, and one tenant's flood would delay the rest.
+//!
+//! A receiver that is down must neither fill the disk nor fail a commit, which leaves only dropping. Each minute with
+//! drops gets a report of its own. One pending report per tenant would not do: it may have arrived before the drop
+//! although its attempt seemed to fail, and the application would ignore the retry as a duplicate.
+//!
 //! Invariants:
 //! - A notification is stored by the transaction that commits its change, and its ID derives from that change (NTF-1).
 //! - Nothing here refuses a change. If the tenant has too many undelivered notifications, the new one is dropped, and

@@ -5,6 +5,10 @@
 //! a digest of the content that was sent with it, which tells a repeated request from a different one that reuses the
 //! key.
 //!
+//! A send creates no Event or WorkItem, which would triple its rows and make it wait for executors. The keys have a
+//! table of their own, so that the messages of flows pay for no further index. Keeping a key for a fixed time could
+//! forget it while its message is still scheduled.
+//!
 //! Invariants:
 //! - A request is stored completely or not at all, and its messages keep their order (SND-1).
 //! - An idempotency key is stored and deleted with its messages (SND-2). If two transactions use the same new key, the

@@ -3,7 +3,8 @@
 //! A *gate* says whether the lane is open, paused or closed. An operator or the owning tenant sets it.
 //!
 //! Only paused and closed gates and recent backoffs have rows. Every change increments one version number, which each
-//! host polls. It reads all rows again when that has changed.
+//! host polls. It reads all rows again when that has changed. Gates change rarely, so polling them is cheaper than
+//! copying them into every shard's feed.
 
 use std::time::Duration;
 

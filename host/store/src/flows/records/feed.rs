@@ -9,6 +9,8 @@
 //!
 //! A cursor is refused if its reader could hold a record that it would never learn to drop: because the tombstone has
 //! been *pruned*, because the scope is no longer among them, or because a rewind of the database has lost the value.
+//!
+//! A log would store every value twice, and a new reader would need a snapshot as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

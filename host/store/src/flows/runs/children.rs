@@ -6,6 +6,12 @@
 //! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. An operator can *replay* a failed
 //! run, which creates a new WorkItem that inherits its steps. The replay of a parent therefore finds the child that the
 //! parent had started, and continues with it instead of repeating its work.
+//!
+//! A family's first run stores only an upper bound of the number of its unfinished descendants. One that ends does not
+//! lower it, so it needs no lock on that row, and no path can forget the update.
+//!
+//! A successor is a new WorkItem, because emptying the journal of the old one would lose its history, and delete an
+//! unbounded number of rows in one transaction.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -13,6 +13,9 @@
 //! A signal *expires* after [`SIGNAL_LIFETIME`], so that a stray one does not answer a much later run. A run that began
 //! before then still receives it, however late it comes to its wait (SIG-2). It can only do so as it begins to wait.
 //!
+//! Without the stripe, two hosts could each miss the other's uncommitted row. Signals are written in the class
+//! `finish`, because the snapshot of an intake transaction would miss that row even with the lock.
+//!
 //! Invariants:
 //! - After a commit, no address has both an unexpired signal and a live wait that hears it. Whoever adds either matches
 //!   them in the same transaction, and holds the address's stripe of `signal_lock` while doing so.

@@ -10,6 +10,9 @@
 //!
 //! The run stays the same WorkItem, so it keeps its ID, its lanes, its family and its keys. The start times of the removed
 //! sleeps and waits are recorded, and apply if the new code starts them again.
+//!
+//! Repeating only a changed read and keeping the writes after it would move more runs. But the new response could
+//! change one of those writes, and the run could then neither continue nor go back.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

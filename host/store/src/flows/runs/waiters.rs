@@ -6,6 +6,9 @@
 //! One task reads for all waiters, in batches and on one connection. A waiter is read when it arrives, when a commit of this
 //! host concerns its run, and on a schedule that finds the commits of other hosts.
 //!
+//! Other hosts' commits are polled for, because notifications would have to carry the ID of every run that ends: a host
+//! does not know which have waiters elsewhere.
+//!
 //! Invariants:
 //! - A waiter is registered before its first read, so a commit is either visible to that read or causes another.
 //! - What a waiter returns is durable. Commits wake it only once they are. On SQLite, a read can see a commit before

@@ -9,6 +9,9 @@
 //!
 //! A run's request whose attempt began as it was stored has a negative `seq` and is in no feed. It moves without
 //! joining one, and its new owner recovers it like any attempt whose outcome was lost.
+//!
+//! Moving an ordered lane between two live owners would need a handover protocol of its own, and the number rarely
+//! changes.
 
 use std::path::Path;
 

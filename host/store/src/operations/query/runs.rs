@@ -10,6 +10,9 @@
 //!
 //! That happens because an Event has, besides its *original* WorkItem, those of its replays and of the *timers* that
 //! its flow has set. A successor has an Event of its own.
+//!
+//! A row for the chain would have to be updated by every successor. Sorting by the latest Event lets this list use the
+//! indexes of the list of Events, so that those of statuses, failures and tags need no second copy.
 
 mod horizon;
 

@@ -8,6 +8,9 @@
 //!
 //! A chain grows in two ways. A flow can continue in a successor, which has a new Event, and an operator can replay a
 //! failed (`dead`) WorkItem, which reuses the Event. The comments below call each of these WorkItems a run.
+//!
+//! An ended chain is deleted in up to three passes: the runs in between, the latest, and then the first. The API does
+//! not find a chain without its latest run, because the first alone would suggest that it has succeeded.
 
 use std::ops::Range;
 

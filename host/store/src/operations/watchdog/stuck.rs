@@ -6,6 +6,9 @@
 //!
 //! A request is a step of its run, and is queued as a message.
 //!
+//! A notification about a child also names the root of its family, which is the run that the application knows.
+//! Reporting the root itself would need a lock on it, and a walk through the parents to learn whether it waits at all.
+//!
 //! Invariant: the transaction that stores the notification also sets `work_item.stuck_steps`, under the lock on that row.
 //! Only a step that the run starts afterwards can cause another, however many requests are stuck and hosts see them.
 //! The exception is a step that becomes held, which lowers that number.

@@ -10,6 +10,10 @@
 //! In `legacy` mode, new Events get no WorkItem. The *backfill* is the step that creates the missing ones and then
 //! changes to `mixed`. A mirror is closed when its Event is *transferred* (the pack has taken it), or when it has
 //! *converged* (it has been given the outcome that a legacy worker has recorded).
+//!
+//! `legacy` creates no WorkItems because a worker's guard hides every Event that has one. That deliberate coverage gap
+//! stops the pack's pool, but must not make the host unready, which would cut off intake. `draining` exists because
+//! under traffic, the workers would never run out of Events in `mixed`.
 
 use std::time::Duration;
 

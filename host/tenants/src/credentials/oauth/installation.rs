@@ -6,6 +6,9 @@
 //! lists it among that user's installations. That list has every installation of which the user can read one
 //! repository, so the user must also own its account. If the provider does not say who does, the user must
 //! administer all of its repositories.
+//!
+//! The ID is not stored as a refresh token, although it plays that role. A refresh token proves access and an ID does
+//! not, so importing a token must never claim an installation.
 
 use std::collections::{BTreeMap, BTreeSet};
 

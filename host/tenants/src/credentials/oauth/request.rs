@@ -3,6 +3,10 @@
 //! The caller fills [`Parameters`] with the defaults of the protocol. [`Provider::request`] adds the client's
 //! authentication, and then applies the credential's options, such as `token_params`, which can replace or remove any
 //! parameter. The values of those options are templates, whose `{name}` is taken from [`Placeholders`].
+//!
+//! Providers mostly differ in which parameters they want, and under which names, so this one mechanism covers another
+//! grant type, a renamed client ID or a second scope parameter. An OAuth2 library would fix exactly the parts that
+//! vary. No option selects the grant type, because the others imply it and could contradict it.
 
 use std::collections::BTreeMap;
 

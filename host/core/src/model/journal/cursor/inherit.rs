@@ -3,6 +3,10 @@
 //! A run's own steps must match. An operator's replay may replace the steps that it has inherited, but stops where the
 //! journal would then no longer describe what has happened outside: at a write that it would forget (RPL-6), or at a
 //! compensation that has undone a write which it reuses (RPL-7).
+//!
+//! Reusing only the steps before the first failure would be too little. A flow may get a 404, create the resource and
+//! fail later, and repeating the lookup would take another branch. Checking each new request against the discarded
+//! writes would be too little as well, because the flow could repeat one after any later suspension.
 
 use super::{Cursor, Origin, StartError};
 use crate::model::journal::{KeyChoice, StepEntry};
