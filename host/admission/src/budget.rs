@@ -2,8 +2,7 @@
 //!
 //! Each request takes a [`RequestPermit`] for itself and its bytes. If there is no room, it gets a `503` at once
 //! instead of queueing, which bounds memory when the database is slow. Webhooks have one [`Budget`], and the send API
-//! another. On the route of an app, which all tenants share, each event names an *account* at the provider. That is
-//! *connected* if it belongs to a tenant, and otherwise *unknown*.
+//! another. The route of an app also gets events of [unknown accounts](forebay_core::model::parking).
 //!
 //! Invariants:
 //! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong that (ADM-8).

@@ -1,14 +1,13 @@
 //! The task that hands over parked events once a tenant can take them, and reports those that pile up (APP-19).
 //!
-//! An event is parked if no tenant has connected its account, or if its tenant cannot take it. *Handing over* admits it
-//! for the tenant later.
+//! *Handing over* admits a [parked](forebay_core::model::parking) event for its tenant.
 //!
 //! Many changes can make that possible: a new connection, a tenant's state, packs or quota, and a pack's activation.
 //! Instead of following them all, every host polls the accounts that have parked events. If there are none, a pass is
 //! one empty read.
 //!
-//! Parked events are bounded for each account (`ACCOUNT_MAX`). For *unknown* accounts, which no tenant has connected,
-//! that bound shrinks once those of an app are `CROWDED`. Each pass reports what is near or at a bound as a finding.
+//! Parked events are bounded for each account (`ACCOUNT_MAX`). For unknown accounts, that bound shrinks once those of
+//! an app are `CROWDED`. Each pass reports what is near or at a bound as a finding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,10 +1,6 @@
 //! Response types for `GET /api/v1/clock`.
 //!
-//! When a wall clock suddenly jumps, the host keeps using the *trusted time*, which leaves the jump out, until the jump
-//! is accepted.
-//!
-//! A jump may be an error or a correction, and trusting a wrong one would make timers fire early or late. So it is
-//! *pending* until it has lasted for `timeline.clock_jump_seconds`, or is confirmed sooner.
+//! They describe a [clock jump](forebay_core::clock) that is pending.
 
 use forebay_core::clock::ClockName;
 use forebay_core::model::time::Timestamp;

@@ -1,9 +1,8 @@
 //! Reads a run's journal from the store.
 //!
-//! A new *guest*, which is an instance of the flow's code, reads it page by page through [`JournalSource`], to *replay*
-//! what the run has done so far. A *resident* run, whose guest has stayed in memory, only needs what has changed: the
-//! other methods bring its [`Cursor`], which is its position in the journal, up to date. An `epoch` is the number of a
-//! claim of the run.
+//! A new guest reads it page by page through [`JournalSource`], for a journal replay. A resident run only needs what
+//! has changed: the other methods bring its [`Cursor`], which is its position in the journal, up to date. An `epoch` is
+//! the number of a claim of the run.
 //!
 //! The only write here is that of the responses which a resident run has seen before they were stored.
 

@@ -3,9 +3,6 @@
 //! Between two segments, `finish` puts the run into the cache in `residents`, which decides whether it fits. A step's
 //! response (`continuation`) or a claim (`executors`) takes it out again. A run that is not kept needs a journal
 //! replay.
-//!
-//! An *answer* is the response to a step, which the publisher offers to the run before it is stored. The run can then
-//! store it in one commit with its next steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

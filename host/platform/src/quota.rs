@@ -1,9 +1,6 @@
 //! A limit on a shared resource that no tenant can exhaust (ACC-7, ADM-8).
 //!
-//! A [`Quota`] applies the [share rule](forebay_core::share) across threads, with permits that are released on drop. By
-//! that rule, a tenant may use most of the free capacity, but must leave some to others. It is also *guaranteed* half
-//! of its fair share, and one *first request* of any size while it holds nothing, even if that exceeds the capacity for
-//! a while.
+//! A [`Quota`] applies the [share rule](forebay_core::share) across threads, with permits that are released on drop.
 //!
 //! The unit is the caller's choice: requests, connections or bytes. Acquiring never waits. For that, there is
 //! [`FairSemaphore`](crate::semaphore::FairSemaphore).

@@ -1,8 +1,8 @@
 //! The state of one HTTP attempt: how its request is built and signed, and the reports for each way it can end.
 //!
 //! `http` creates an [`Attempt`] for each try at sending a message or a flow's step, and drives it. An attempt consists
-//! of one or more *hops*, because it may follow redirects. A *retrieval* is a hop that only fetches the result of a
-//! write which has already happened, so the attempt must not be repeated for its sake.
+//! of one or more hops, because it may follow redirects. A *retrieval* is a hop that only fetches the result of a write
+//! which has already happened, so the attempt must not be repeated for its sake.
 //!
 //! A flow waits for the response to a step, whereas nobody reads the response to a plain message.
 

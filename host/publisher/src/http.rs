@@ -1,7 +1,6 @@
 //! HTTP delivery: sends one payload and classifies the result as an [`AttemptResult`].
 //!
-//! The payload is either a message or a step. A hop is a *retrieval* if a redirect has turned a write into a `GET` of
-//! its result, which shows that the write has happened.
+//! The payload is either a message or a step.
 //!
 //! The *address guard* refuses to connect to private networks, unless the operator has allowed them. The *send
 //! deadline* is the time at which the message expires, or this host's lease on it may have run out.

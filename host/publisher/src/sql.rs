@@ -1,8 +1,8 @@
 //! The adapter for SQL destinations, which runs a pack's statements on a PostgreSQL or MySQL database.
 //!
 //! A step calls the statement `NAME` as `POST /NAME`, or read-only as `GET /NAME`. A write can apply exactly once,
-//! because its transaction also stores a *receipt*: a row with the step's idempotency key and result, which a repeated
-//! attempt finds. The table shows what each result means for the step, and for the destination's circuit breaker.
+//! because its transaction also stores a receipt (see `sql::destination::receipts`). The table shows what each result
+//! means for the step, and for the destination's circuit breaker.
 //!
 //! | result                                        | outcome                 | circuit      |
 //! |-----------------------------------------------|-------------------------|--------------|

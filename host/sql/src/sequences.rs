@@ -6,9 +6,6 @@
 //!
 //! On SQLite, the single writer continues from the largest stored value. On a shared database, each host reserves
 //! blocks of ordinals in the table `sequence`. These are unique and increase within a host, but may have gaps.
-//!
-//! A *receipt* records a received webhook, an *Event* is an input of a flow, and a *WorkItem* is the queue row of a
-//! run.
 
 use std::sync::Arc;
 

@@ -3,9 +3,6 @@
 //! The executor loads what a flow needs with `load_flows`, and `queue::finalize` stores its changes with
 //! [`write`](fn@write).
 //!
-//! A *timer* is a named message with which a flow schedules a later run for its source. That message is called an
-//! *action*.
-//!
 //! A run's [`FlowChanges`] are written by the transaction that finishes or suspends its WorkItem, so the lease fences
 //! them too. A run without changes causes no statement here.
 //!

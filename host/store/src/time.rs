@@ -1,11 +1,7 @@
 //! The store's time: that of the database server, which all its hosts share, or else the host's own.
 //!
-//! A wall clock can *jump*. The host's *clock guard* (`forebay_core::clock`) does not believe a jump at once. While the
-//! jump is pending, the *trusted* time continues from before it, and the *shown* time is what the clock says. A
-//! [`StoreTime`] offers the right one for each kind of decision.
-//!
-//! A jump stops being pending when the clock returns, or when the host *accepts* the new time, for example because it
-//! has lasted. The stored ends of all delays are then shifted by the jump, so that the delays keep their lengths.
+//! While a [jump of the clock](forebay_core::clock) is pending, there is a trusted and a shown time. A [`StoreTime`]
+//! offers the right one for each kind of decision.
 //!
 //! Invariants:
 //! - Every reading of the database's clock that decides about work passes the host's clock guard (TL-14).

@@ -1,9 +1,8 @@
 //! One attempt at an outgoing HTTP request: the request, the redirects that follow, and the final response.
 //!
 //! The publisher uses this for messages and the steps of runs, and the executor for reads, so that all obey the rules
-//! of [`forebay_core::http`]. A *hop* is the request itself or one of its redirects. It is *outside* if its URL is not
-//! below the destination's base URL. The caller supplies the connection and the body of each hop. The response is
-//! *masked*, which means that copies of the credential are overwritten with asterisks before a guest can see them.
+//! of [`forebay_core::http`]. The caller supplies the connection and the body of each hop. The response is *masked*,
+//! which means that copies of the credential are overwritten with asterisks before a guest can see them.
 //!
 //! An `Access` has one tenant's base URL and credential for the destination. The window of a `br` or `zstd` decoder
 //! takes megabytes, so the tenants share a limited amount of such memory.

@@ -1,8 +1,7 @@
 //! Remembers which SQL destinations have had receipts (DST-10).
 //!
-//! A *receipt* is a row that the publisher writes to a destination's own database, in the same transaction as a write,
-//! so that a retry does not apply that write twice. If the receipts are missing, this record tells a database that has
-//! lost them from one that never had any. It outlives its destination, as the keys that identify those writes do.
+//! If the receipts (see `sql::destination::receipts`) are missing, this record tells a database that has lost them from
+//! one that never had any. It outlives its destination, as the keys that identify those writes do.
 
 use forebay_core::model::names::DestinationName;
 use forebay_store::{ResourceKey, ResourceOp};

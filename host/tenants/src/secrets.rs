@@ -3,8 +3,8 @@
 //! Operators and tenants set secrets through the admin API, and [`Tenants::overlay`] lets them take precedence over the
 //! files in the secrets directory. The host writes only the secrets of [`registered`] routes.
 //!
-//! Each secret is one resource. The keyring *seals* (encrypts) it before a write and opens (decrypts) it after a read,
-//! with a key from a file on the host.
+//! Each secret is one resource. The keyring seals it before a write and opens it after a read, with a key from a file
+//! on the host.
 //!
 //! A tenant neither changes nor hides a secret of an operator's (ACC-19).
 

@@ -6,7 +6,7 @@
 //! that cannot decrypt all of them executes no run.
 //!
 //! Seed keys are encrypted with the key in the host's *key file*, which is in the secrets directory and never in the
-//! database. The keyring *seals* (encrypts) and *opens* (decrypts) them.
+//! database.
 
 use forebay_api::SeedKeyChange;
 use forebay_core::health::Finding;

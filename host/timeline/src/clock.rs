@@ -4,11 +4,9 @@
 //! from the monotonic clock. A sample that disagrees with the extrapolation is a jump, after which the clock is
 //! untrusted until the new time has been stable for [`STABILIZATION`].
 //!
-//! A large jump may be an error or a correction, so it is at first *pending*: the host waits for the clock to jump
-//! back, and otherwise *accepts* the new time (`core::clock`). Meanwhile there are two times, the one that the clock
-//! shows and the *trusted time*, which continues from before the jump. Samples have the trusted time, so this clock
-//! jumps only on acceptance. Until then, messages become due by the trusted time, and expire only once they have
-//! expired by both times.
+//! A large jump is at first [pending](forebay_core::clock). Samples have the trusted time, so this clock jumps only on
+//! acceptance. Until then, messages become due by the trusted time, and expire only once they have expired by both
+//! times.
 //!
 //! A due time that a sender has named must have been reached by both times. The shard cannot tell such a message from
 //! others, so this is checked by Publish Admission. It postpones a message that is too early.

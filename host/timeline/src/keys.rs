@@ -1,7 +1,6 @@
 //! Key encoding of the shard index.
 //!
-//! Ordering keys that have no lane of their own share an overflow lane, in which a key is identified by its hash, the
-//! *fingerprint*, and its messages are called *members*.
+//! In an overflow lane (see `index::overflow`), an ordering key is identified by its hash, the *fingerprint*.
 //!
 //! The index follows SQL by reading changed message rows in the order of their sequence numbers (`seq`).
 //!

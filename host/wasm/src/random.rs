@@ -5,10 +5,7 @@
 //! recorded. Both sequences therefore derive from the run's [`RandomSeed`], in counter mode (RND-1), and neither
 //! algorithm may ever change.
 //!
-//! The exception is a *replay*, in which an operator runs a failed run again, and the writes that an API had rejected
-//! are sent again. An API answers a known idempotency key with the stored error, and the flow may have made that key
-//! from random values. So the replay *redraws* the values that appear to belong to a rejected write, and keeps all
-//! others. A [`Redraw`] recognizes them by when they were drawn, or by their digits occurring in that write.
+//! The exception is an operator's replay, which draws anew the values of a rejected write, as its [`Redraw`] decides.
 
 use std::fmt;
 

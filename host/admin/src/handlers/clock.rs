@@ -1,8 +1,7 @@
 //! Shows and accepts clock jumps (TL-14).
 //!
-//! When the wall clock of the host or of the database suddenly changes, the host cannot tell an error from a
-//! correction. It keeps using the *trusted time*, which leaves the jump out, until the jump is accepted. An operator
-//! who knows that the new time is right can accept it here.
+//! The host distrusts the new time while a [jump](forebay_core::clock) is pending. An operator who knows that the new
+//! time is right can accept it here.
 
 use axum::Json;
 use axum::extract::State;

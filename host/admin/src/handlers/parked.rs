@@ -1,8 +1,7 @@
 //! Listing and discarding parked events.
 //!
-//! An app receives the webhooks of all tenants on one route, and finds the tenant by the provider's account ID. If no
-//! tenant can take an event yet, for example because none has connected that account, intake parks it. Parked events
-//! may belong to any tenant or to none, so only admins of all tenants see them.
+//! [Parked events](forebay_core::model::parking) may belong to any tenant or to none, so only admins of all tenants see
+//! them.
 
 use axum::Json;
 use axum::extract::State;

@@ -3,8 +3,8 @@
 //! [`Intake::distribute`] stores each account's events for its connection. If that cannot take them yet, they are
 //! parked, and handed over later.
 //!
-//! The *budget* bounds the requests and bytes that wait for the store, and a *permit* is a share of it. Which tenant
-//! *owns* (has connected) an account is cached on each host, and `Apps::sync` brings that cache up to date.
+//! Which tenant *owns* (has connected) an account is cached on each host, and `Apps::sync` brings that cache up to
+//! date.
 //!
 //! Each account's events become an ordinary webhook, so deduplication, ordering, signals, quotas and forwards need no
 //! second implementation. With one transaction for the request, one tenant's busy ordering lane or full share would

@@ -1,7 +1,6 @@
 //! `forebay event parked`: lists and discards the events of apps that no tenant can take yet.
 //!
-//! All tenants share an app's route, and each event goes to the tenant that has connected the event's account. An event
-//! is parked until there is such a tenant that can take it.
+//! See [`forebay_core::model::parking`].
 
 use clap::Args;
 use forebay_api as api;

@@ -4,8 +4,7 @@
 //! are *outside* and get no credential. The HTTP exchange asks the [`Scope`] for the first request, and again for each
 //! redirect. Each request in that chain is a [`Hop`].
 //!
-//! A request is either a *message*, which the host delivers from a queue, or a *step*, whose response goes to the
-//! *guest*, the pack's code. The base URL may have query parameters of its own, which every request below it carries.
+//! The base URL may have query parameters of its own, which every request below it carries.
 //!
 //! Invariants:
 //! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL (CRD-3),

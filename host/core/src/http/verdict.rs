@@ -3,9 +3,6 @@
 //! Every outbound request that no rule of its destination matches is judged here, by its status and its headers. The
 //! [`Verdict`] decides whether the host retries, and whether the other requests to the same destination should wait
 //! too.
-//!
-//! A request is either a *step*, whose response goes to the flow that has made it unless the host retries, or a
-//! *message*, which the host delivers from a queue.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -2,8 +2,7 @@
 //!
 //! The executor collects it in [`FlowChanges`], and the store writes that in the transaction which suspends or finishes
 //! the run. A *source* is the object that an event is about, such as an order. A pack can keep one state document and
-//! named timers for each source. A suspended flow can be resumed by executing it again from the start against its
-//! journal.
+//! named timers for each source.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! The bounds on parked events (APP-18).
 //!
-//! An *app* has one webhook URL for all tenants, and each event on it names an account at the provider. If no tenant
-//! can take an event yet, for example because nobody has connected that account, the event is *parked*: it is stored
-//! until one can. The store asks for [`Room`] before it parks an event.
+//! An app has one webhook URL for all tenants, and each event on it names an account at the provider. If no tenant can
+//! take an event yet, for example because nobody has connected that account, the event is *parked*: it is stored until
+//! one can. The store asks for [`Room`] before it parks an event.
 //!
 //! An account is *connected* if a tenant has connected it, and *unknown* otherwise. Strangers can own unknown accounts,
 //! so these get less room, and must not be able to crowd out a customer's events.

@@ -1,8 +1,7 @@
 //! The log lines that are stored with a run (RUN-4).
 //!
-//! Lines are grouped by segment. To resume or retry a flow, the host executes its code again from the start, and
-//! answers its steps from their recorded results. The same segment can thus log several times, so storing a segment
-//! replaces its earlier lines.
+//! Lines are grouped by segment. A [journal replay](super::journal) or a retry can execute the same segment again, so
+//! storing a segment replaces its earlier lines.
 
 use std::collections::VecDeque;
 

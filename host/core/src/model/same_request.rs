@@ -1,8 +1,7 @@
 //! Decides whether an operation is a stored step although their digests differ (STP-18).
 //!
-//! To resume a run, the host executes its code again from the start, and answers each operation from the run's journal.
-//! It recognizes an operation by the digest that is stored with its step. It calls this module if that fails, which can
-//! happen when a run has moved to a new version of its pack.
+//! A [journal replay](super::journal) recognizes an operation by the digest that is stored with its step. It calls this
+//! module if that fails, which can happen when a run has moved to a new version of its pack.
 //!
 //! A client library puts its version into its headers, so every update of a dependency changes the digests of all its
 //! requests. Stored digests and keys never change. Instead, the operations themselves are compared. A step that matches

@@ -1,11 +1,8 @@
 //! *Steps*: the operations that a flow starts and awaits, and their outcomes.
 //!
 //! A flow does no I/O of its own. The guest describes an [`Operation`], and the host carries that out and records the
-//! outcome in the run's journal. A request travels as a message with a [`StepCall`], through the same queues as any
-//! other outbound message. The guest receives a [`StepResponse`] or a [`StepError`].
-//!
-//! To resume a run, the host executes its code again from the start, and answers the operations from the journal. This
-//! is a journal replay. An *operator's replay* is instead a new execution of a run, usually after a failure.
+//! outcome in the run's [journal](super::journal). A request travels as a message with a [`StepCall`], through the same
+//! queues as any other outbound message. The guest receives a [`StepResponse`] or a [`StepError`].
 
 use std::time::Duration;
 

@@ -1,9 +1,7 @@
 //! Shares the host's detector of clock jumps, [`ClockJumps`], among threads, and logs what it finds (TL-14).
 //!
-//! A *jump* is a sudden change of a wall clock relative to the monotonic clock. It may be an error, so it is *pending*
-//! at first, and the host goes on with the *trusted* time, which continues from before the jump. The jump is later
-//! either undone or accepted. [`Env::now`](super::Env::now) passes every reading of the host's clock through here, and
-//! the store does the same for the database's clock.
+//! [`Env::now`](super::Env::now) passes every reading of the host's clock through here, and the store does the same for
+//! the database's clock.
 
 use std::sync::Arc;
 use std::time::Duration;

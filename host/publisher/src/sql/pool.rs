@@ -3,8 +3,7 @@
 //! Nothing waits here. A call arrives with a [`ConnectionPermit`], which it was given before it left its queue. It
 //! opens a connection only if none is idle, so the permits also bound the connections that are open.
 //!
-//! Each pool also has a background task that looks after the destination's *receipts*. These are rows in the
-//! destination's own database that record which writes have been applied, so that a retry does not repeat one.
+//! Each pool also has a background task that looks after the destination's receipts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

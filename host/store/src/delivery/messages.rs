@@ -4,8 +4,7 @@
 //! for it in a local index. When the message is due, the publisher asks for Publish Admission. It then sends the
 //! [`Payload`] and stores an [`OutcomeRecord`]. `transitions` applies these changes.
 //!
-//! A message's *generation* counts how often it has been scheduled anew, so that a claim from before a reschedule can
-//! be recognized as stale. It is unrelated to the generation of a pack.
+//! A message's [generation](forebay_core::model::message::Lifecycle) is unrelated to that of a pack.
 //!
 //! Some messages carry a step.
 

@@ -1,16 +1,10 @@
 //! Reads and writes journals: the tables `step` and `flow_input`.
 //!
-//! A *journal* lists the steps that a run has started, with their outcomes. The executor reads it for a journal replay.
-//! It first loads the *head*, which is the flow's input and the first page of *entries* (steps without their requests),
-//! and then further pages. A step's *reception* is the position and time at which the flow received its outcome, which
-//! a journal replay must reproduce.
+//! The executor reads a [journal](forebay_core::model::journal) for a journal replay. It first loads the *head*, which
+//! is the flow's input and the first page of *entries* (steps without their requests), and then further pages.
 //!
-//! An *operator's replay* is something else: a new WorkItem that runs an ended one again. It *inherits* a copy of that
-//! one's steps, reuses the outcomes that it can, and replaces the other steps.
-//!
-//! A request is either queued as a message, or *attempted directly*, which means that it is sent at once and the step's
-//! row is its only record. `step.shard` is set while such an attempt is in flight, and several other columns keep what
-//! a message would need if it fails.
+//! `step.shard` is set while a direct attempt (see `direct`) is in flight, and several other columns keep what a
+//! message would need if it fails.
 //!
 //! A step that has a message keeps its own copy of the request, because the message may be deleted before the WorkItem.
 //! A large body is kept in [`request_parts`].

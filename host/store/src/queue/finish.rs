@@ -4,9 +4,8 @@
 //! A flow can keep state and timers for its event's source. The lanes here are [ordering
 //! lanes](forebay_core::model::lane). A *suspension* is an execution that ends because the flow awaits steps.
 //!
-//! A step that is a request normally becomes a queued message. If the destination has room, it is instead attempted
-//! *directly*: it is sent right after the commit, and its step's row is the only record. Only the host that has the
-//! lease on a shard may start and record the attempts that belong to it.
+//! A request becomes a queued message or a direct attempt (see `flows::direct`). Only the host that has the lease on a
+//! shard may start and record the attempts that belong to it.
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::tags::Tags;

@@ -1,7 +1,7 @@
 //! Signs requests with AWS Signature Version 4, for credentials of the type `aws_sigv4`.
 //!
-//! Each [`Access`](crate::Access) with such a credential has an [`AwsSigner`], which signs every *hop* just before it
-//! is sent. A hop is the request itself, or one of the redirects that follow it.
+//! Each [`Access`](crate::Access) with such a credential has an [`AwsSigner`], which signs every hop just before it is
+//! sent.
 //!
 //! Signing is a sender's last change to a hop, because AWS refuses an unsigned `x-amz-` header, and the idempotency
 //! header may be one. The URL is rewritten in canonical encoding, because AWS encodes it anew before checking, whereas

@@ -5,8 +5,7 @@
 //! be recorded as expired.
 //!
 //! A batch also updates the in-memory state of the lanes, and remembers which are *dirty*, so that the caller can
-//! reschedule them before it commits. Ordering keys that get no lane of their own share their endpoint's overflow lane,
-//! in which a key's messages are called its *members* (see `overflow`).
+//! reschedule them before it commits.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -1,13 +1,10 @@
 //! In-memory state of the lanes in a shard's index.
 //!
-//! A lane belongs to an [endpoint](EndpointName). Each ordering key gets
-//! its own lane up to a limit. Further keys share their endpoint's *overflow* lane, whose messages are called
-//! *members*.
+//! A lane belongs to an [endpoint](EndpointName). Each ordering key gets its own lane up to a limit. Further keys share
+//! their endpoint's overflow lane (see `overflow`).
 //!
 //! Lanes are identified by dense numbers, which are recycled. An unused lane is *vacant* if its number can be reused
 //! within its endpoint, and *released* if any endpoint may reuse it.
-//!
-//! The index is changed in atomic *batches*.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;

@@ -2,8 +2,8 @@
 //!
 //! A lane queues its messages in RocksDB, in the order in which they become due.
 //!
-//! After repeated failures, the scheduler *doubts* a destination's backlog: the oldest messages may be poison, which
-//! always fails. It then also sends untried messages from behind the head of the queue (`schedule::doubt`).
+//! After repeated failures, the scheduler doubts a destination's backlog, and also sends untried messages from behind
+//! the head of the queue (`schedule::doubt`).
 //!
 //! Retries and first attempts share one queue. Two cursors move outwards from the time at which the doubt arose, and
 //! no untried message lies between them. Each retry is therefore skipped only once, and a healthy lane pays nothing.

@@ -4,9 +4,7 @@
 //! The session calls [`Observer::tick`] in every iteration. Summing up all lanes takes longer, so
 //! [`Observer::advance_totals`] does that in bounded parts.
 //!
-//! A *lane* is a queue of an endpoint's messages, and the lanes are served round robin. Two waits show whether the host
-//! serves them in time. The *discovery delay* lasts from when a lane has a due message until it joins the round robin.
-//! A *service gap* lasts from then, or from its previous message, until its next attempt starts.
+//! `schedule::waits` defines the two waits.
 
 use std::time::Duration;
 

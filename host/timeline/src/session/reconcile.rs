@@ -8,8 +8,8 @@
 //! Only due messages are attempted, so only a prefix of each queue can be stale. In an unordered lane, that is the
 //! messages that are already eligible. In an ordered lane, it ends at the first entry that matches its row. The prefix
 //! is reconciled in pages when the lane is about to be served (see `reconcile_progress`), and the rest is never read.
-//! An *overflow* lane is shared by many ordering keys and has a prefix for each, so all of its eligible messages, or
-//! *members*, are reconciled before it is served.
+//! An overflow lane is shared by many ordering keys and has a prefix for each, so all of its eligible members are
+//! reconciled before it is served.
 //!
 //! A stale entry for a terminal message is harmless, because its admission is rejected. The entries that matter are
 //! those of messages waiting for a retry or for an operator.

@@ -7,7 +7,7 @@
 //!
 //! A message has two numbers. Its `seq` is its place in the feed, and is renewed by each command that changes it. Its
 //! *position* (`lane_seq`) is its place in its lane. That is the `seq` with which it entered the lane. A message that
-//! is scheduled anew gets a new *generation*, and enters the lane again.
+//! is scheduled anew gets a new generation, and enters the lane again.
 //!
 //! Invariants:
 //! - If one transaction commits before another starts, its messages come first. The server generates the outbox ids, so

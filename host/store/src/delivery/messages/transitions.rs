@@ -3,9 +3,8 @@
 //! A transaction loads all affected rows once into a [`MessageSet`], applies each request to them in memory, and writes
 //! the changes back with a compare-and-swap on the values that it loaded.
 //!
-//! Publish Admission needs the lease on the message's shard, whose epoch is the fencing token. A message's *generation*
-//! increases when it is scheduled anew, which makes earlier claims stale. A message may carry a run's step, or be an
-//! action. A command *resequences* a message: it appears again in its shard's feed.
+//! Publish Admission needs the lease on the message's shard, whose epoch is the fencing token. A command *resequences*
+//! a message: it appears again in its shard's feed.
 //!
 //! | from | to | trigger |
 //! |---|---|---|
@@ -27,9 +26,7 @@
 //!
 //! A step that becomes terminal resumes its flow. It is `handed_off` instead of `dead`, so it cannot be redriven.
 //!
-//! When the wall clock jumps, the host does not believe it at once. While the jump is *pending*, the *trusted* time
-//! continues from before it, and either time may turn out to be right. Once the jump is *accepted*, the clock's time is
-//! trusted, and all stored delays are shifted so that they keep their length. A time that a caller has read before then
+//! Accepting a [clock jump](forebay_core::clock) shifts all stored delays. A time that a caller has read before then
 //! must be shifted too.
 
 mod commands;

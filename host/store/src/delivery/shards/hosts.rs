@@ -3,13 +3,10 @@
 //! A heartbeat renews the host's shard leases, keeps it in the list of live hosts and returns that list as a
 //! [`Membership`]. On a server it is also the store's beat (see `commit::rewind` and `commit::activity`).
 //!
-//! It also tells the other hosts what only this one knows: whether it has seen the database's clock jump, why its lanes
-//! wait, and its *live epochs*. Those are the shard leases, past or present, under which it may still have attempts in
-//! flight. A shard's new owner leaves such attempts to this host instead of *recovering* them, which would record their
-//! outcomes as unknown.
-//!
-//! A host does not believe a jump of the clock at once. While the jump is *pending*, its *trusted* time continues from
-//! before it, and differs from the time that the clock *shows*.
+//! It also tells the other hosts what only this one knows: whether it has seen the database's [clock
+//! jump](forebay_core::clock), why its lanes wait, and its *live epochs*. Those are the shard leases, past or present,
+//! under which it may still have attempts in flight. A shard's new owner leaves such attempts to this host instead of
+//! *recovering* them, which would record their outcomes as unknown.
 //!
 //! Membership is not a lease. At worst, a host with an outdated view tries to acquire an owned shard and is rejected.
 

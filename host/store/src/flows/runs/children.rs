@@ -3,9 +3,9 @@
 //! `runs` calls this in the transaction that stores the parent's step. It also starts successors. The number of a
 //! family's descendants is limited here.
 //!
-//! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. An operator can *replay* a failed
-//! run, which creates a new WorkItem that inherits its steps. The replay of a parent therefore finds the child that the
-//! parent had started, and continues with it instead of repeating its work.
+//! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. A replay inherits the steps of a
+//! failed run, so the replay of a parent finds the child that the parent had started, and continues with it instead of
+//! repeating its work.
 //!
 //! A family's first run stores only an upper bound of the number of its unfinished descendants. One that ends does not
 //! lower it, so it needs no lock on that row, and no path can forget the update.

@@ -2,7 +2,7 @@
 //! reports mismatches, and `forebay migrate` corrects them.
 //!
 //! Every transaction updates the counters along with the rows, so a mismatch indicates a bug or a manual edit. A
-//! counter is the sum of several rows, its *stripes*, so that concurrent transactions do not all update one row.
+//! counter is the sum of its stripes (see `commit::transaction::counter_stripes`).
 
 use std::time::Duration;
 
