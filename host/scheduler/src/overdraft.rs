@@ -2,11 +2,11 @@
 //!
 //! A freed slot goes to the tenant that is next by its share, but slow flows may free none for a whole deadline. A pack
 //! therefore has extra *overdraft* slots. Once no regular slot has been freed for [`OVERDRAFT_DELAY`], the scheduler
-//! claims for these, and takes only the rows of tenants that are below their share.
+//! claims for these, and takes only the rows of tenants that are below their share. Keeping regular slots in reserve
+//! would help the first tenant that arrives, but not the second.
 //!
 //! One claim searches only some of the tenants with a backlog. The scheduler therefore sleeps only after a *pass* over
-//! all of them, during which no work has arrived. Keeping slots in reserve instead would help the first tenant that
-//! arrives, but not the second.
+//! all of them, during which no work has arrived.
 
 use std::time::Duration;
 
