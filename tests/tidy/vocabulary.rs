@@ -1,4 +1,4 @@
-//! Checks that retired words do not return. `docs/reference/glossary.md` defines the current ones.
+//! Checks that retired words do not return. `docs/concepts.md` defines the current ones.
 
 use super::source::{assert_no_findings, files};
 

@@ -8,7 +8,7 @@ use forebay_testkit::database::{self, Backend};
 use super::*;
 use crate::support::browser::Browser;
 
-const GUIDE: &str = "docs/how-to/sync-into-your-database.md";
+const GUIDE: &str = "docs/recipes/sync-into-your-database.md";
 
 struct Setup {
     gitea: Gitea,
