@@ -170,7 +170,7 @@ rustdoc:
 	RUSTDOCFLAGS='--deny warnings' cargo doc --locked --workspace --no-deps --document-private-items
 
 .PHONY: tidy
-tidy: ## Check the documents, the contract's tests and the recorded releases
+tidy: ## Check the documents, the source's conventions and the recorded releases
 	@.ci/setup debug
 	cargo test --locked --package forebay-tidy -- --quiet --nocapture
 

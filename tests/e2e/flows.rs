@@ -369,7 +369,7 @@ impl TestEnv {
     }
 }
 
-// STP-2, STP-5, STP-8
+/// The flow can declare any response retryable, with a delay that throttles the lane.
 #[tokio::test(flavor = "multi_thread")]
 async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
     let env = TestEnv::start("").await?;
@@ -399,7 +399,6 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-3, STP-4, STT-1
 #[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn second_host_finishes_the_flows_of_a_killed_one() -> anyhow::Result<()> {
@@ -440,7 +439,7 @@ async fn queued_replay_does_not_show_the_old_responses_as_its_own() -> anyhow::R
     Ok(())
 }
 
-// STP-7, STP-8
+/// The replay of a failed execution reuses the matching prefix of its successful steps.
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
     let env = TestEnv::start("[settings]\nvalue = 'buggy'").await?;
@@ -475,7 +474,6 @@ async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-6, STT-2
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_flows_fail_alone() -> anyhow::Result<()> {
     let env = TestEnv::start("journal_kib = 100").await?;
@@ -509,7 +507,6 @@ async fn hostile_flows_fail_alone() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-5, STP-6
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_expire_at_the_maximum_age() -> anyhow::Result<()> {
     let env = TestEnv::start("flow_age_seconds = 2").await?;
@@ -548,7 +545,7 @@ async fn ticks(env: &TestEnv, schedule: &str, at_least: usize) -> anyhow::Result
     wait::until("the schedule ticks", count, |count| *count >= at_least).await
 }
 
-// TMR-3
+/// Ticks that occur during a slow or failing run collapse into one.
 #[apply(dialects_outside_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_tick_waits_behind_a_failing_run() -> anyhow::Result<()> {
@@ -563,7 +560,6 @@ async fn one_tick_waits_behind_a_failing_run() -> anyhow::Result<()> {
     Ok(())
 }
 
-// TMR-4
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cadence_does_not_fire_a_past_tick() -> anyhow::Result<()> {
     let yearly = |hours_ago: i64| {
@@ -583,7 +579,6 @@ async fn new_cadence_does_not_fire_a_past_tick() -> anyhow::Result<()> {
     ticks(&env, "poll", 1).await.map(drop)
 }
 
-// ACC-12
 #[tokio::test(flavor = "multi_thread")]
 async fn flow_cannot_set_another_spelling_of_a_reserved_header() -> anyhow::Result<()> {
     let env = TestEnv::start("").await?;
@@ -604,7 +599,6 @@ async fn run_of_a_timer_records_its_time_in_the_queue() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // STP-1, STP-3, STP-4, STP-5
     #[tokio::test(flavor = "multi_thread")]
     async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result<()> {
         let env = TestEnv::start("").await?;
@@ -637,7 +631,8 @@ mod smoke {
         Ok(())
     }
 
-    // STP-2, STP-4
+    /// A step whose outcome is recorded is never sent again. One that was in flight is repeated under the same
+    /// idempotency key, or reported as uncertain if the flow has asked for that.
     #[tokio::test(flavor = "multi_thread")]
     async fn flows_survive_a_kill_between_and_during_steps() -> anyhow::Result<()> {
         const STEPS: usize = 4;
@@ -666,7 +661,8 @@ mod smoke {
         Ok(())
     }
 
-    // STT-1, STT-2, STT-3
+    /// A flow can reach only the state of its own source. The state that an execution saw is recorded, and stays the
+    /// same across its suspensions.
     #[tokio::test(flavor = "multi_thread")]
     async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
         let env = TestEnv::start("").await?;
@@ -705,7 +701,8 @@ mod smoke {
         Ok(())
     }
 
-    // TMR-1, TMR-2
+    /// A timer's name is unique per source, and setting the name again replaces the timer. A timer fires in its
+    /// source's ordering lane, and its flow can use state, reads and steps.
     #[tokio::test(flavor = "multi_thread")]
     async fn timers_are_replaced_and_cancelled() -> anyhow::Result<()> {
         let env = TestEnv::start("").await?;
@@ -730,7 +727,7 @@ mod smoke {
         Ok(())
     }
 
-    // TMR-3
+    /// The source key of a tick is the schedule's name, so its runs are ordered and its state can store a cursor.
     #[tokio::test(flavor = "multi_thread")]
     async fn schedule_keeps_its_cursor_across_a_restart() -> anyhow::Result<()> {
         let script = json!({"ops": ["increment", call("/page/{state}/ok")]});

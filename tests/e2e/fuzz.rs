@@ -13,13 +13,11 @@ const MUTATIONS_PER_LONG_INPUT: usize = 100;
 /// Two such ranges make an input as long as the fuzzer's.
 const REPEATED_BYTES: usize = 4_096;
 
-// ADM-4
 #[test]
 fn only_genuine_signatures_are_accepted() {
     run(&forebay_fuzz::signatures::SUBJECT, 3_000);
 }
 
-// ADM-7
 #[test]
 fn keys_match_a_reference_parser() {
     run(&forebay_fuzz::keys::SUBJECT, 5_000);
@@ -35,31 +33,26 @@ fn accepted_pack_files_are_intact() {
     run(&forebay_fuzz::pack_files::SUBJECT, 500);
 }
 
-// CRD-3
 #[test]
 fn urls_match_a_reference_parser() {
     run(&forebay_fuzz::urls::SUBJECT, 20_000);
 }
 
-// CRD-3, URL-1
 #[test]
 fn mapped_urls_stay_below_their_base() {
     run(&forebay_fuzz::url_mapping::SUBJECT, 10_000);
 }
 
-// APP-15
 #[test]
 fn each_account_gets_only_its_own_events() {
     run(&forebay_fuzz::accounts::SUBJECT, 3_000);
 }
 
-// FWD-4
 #[test]
 fn forwarded_queries_are_harmless() {
     run(&forebay_fuzz::queries::SUBJECT, 3_000);
 }
 
-// SIG-4
 #[test]
 fn callback_tokens_have_one_spelling() {
     run(&forebay_fuzz::callbacks::SUBJECT, 2_000);
@@ -75,13 +68,12 @@ fn response_rules_match_a_reference_parser() {
     run(&forebay_fuzz::response_rules::SUBJECT, 2_000);
 }
 
-// HTP-3
+/// A body that cannot be decoded never reaches a guest.
 #[test]
 fn content_is_decoded_whole_or_not_at_all() {
     run(&forebay_fuzz::content_codings::SUBJECT, 100);
 }
 
-// GST-8
 #[test]
 fn guest_codecs_match_reference_decoders() {
     run(&forebay_fuzz::codecs::SUBJECT, 3_000);
@@ -92,7 +84,7 @@ fn token_responses_yield_only_usable_grants() {
     run(&forebay_fuzz::token_responses::SUBJECT, 5_000);
 }
 
-// SHR-8
+/// Whatever a tenant, a sender or a server supplies is expanded, decoded and matched within named bounds.
 #[test]
 fn token_requests_are_bounded() {
     run(&forebay_fuzz::token_requests::SUBJECT, 1_000);
@@ -113,7 +105,6 @@ fn link_requests_cannot_claim_more_than_they_prove() {
     run(&forebay_fuzz::links::SUBJECT, 3_000);
 }
 
-// CRD-16
 #[test]
 fn aws_signatures_match_a_reference_verifier() {
     run(&forebay_fuzz::sigv4::SUBJECT, 2_000);
@@ -175,7 +166,6 @@ fn mutate(seeds: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
 mod extended {
     use super::*;
 
-    // CRD-3
     #[test]
     fn redirects_stay_in_scope() {
         run(&forebay_fuzz::redirects::SUBJECT, 3_000);

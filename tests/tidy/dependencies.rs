@@ -33,7 +33,6 @@ fn heavy_dependencies_have_one_version() {
     assert_no_findings(findings, "deduplicate these dependencies:");
 }
 
-// SCH-1
 #[test]
 fn only_scheduler_calls_store_claim() {
     let is_call = |line: &str| {

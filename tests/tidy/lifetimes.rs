@@ -27,7 +27,6 @@ fn tables() -> BTreeSet<String> {
     tables
 }
 
-// RET-10
 #[test]
 fn every_table_has_an_end_of_life() {
     let document = fs::read_to_string(root().join(DOCUMENT)).unwrap();

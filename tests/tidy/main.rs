@@ -2,9 +2,9 @@
 //!
 //! The checks scan the working tree as text and assume that the source is formatted with rustfmt.
 
-mod contract;
 mod dependencies;
 mod documents;
+mod early_returns;
 mod features;
 mod lifetimes;
 mod metrics;
@@ -15,5 +15,4 @@ mod readme;
 mod releases;
 mod source;
 mod statements;
-mod test_functions;
 mod vocabulary;

@@ -9,7 +9,6 @@ const DOCUMENT: &str = "docs/reference/metrics.md";
 /// Prefix of all metric names.
 const PREFIX: &str = "forebay_";
 
-// OBS-1
 #[test]
 fn documented_metrics_match_recorded_metrics() {
     let document = fs::read_to_string(root().join(DOCUMENT)).expect("failed to read the metrics reference");

@@ -69,26 +69,25 @@ fn compare_metrics(old: &str, new: &str) -> Vec<String> {
     metrics::documented(old).difference(&metrics::documented(new)).map(|name| format!("{name} was removed")).collect()
 }
 
-// COM-3
+/// Within a minor version, the guest interface only gains imports, so a pack runs on every host that has the functions
+/// that it uses.
 #[test]
 fn guest_interface_only_grows() {
     assert_compatible(WIT, wit::compare);
 }
 
-// COM-4
+/// Within a minor version, no API operation, field or enum value is removed, and no input becomes required.
 #[test]
 fn api_only_grows() {
     assert_compatible(API, schema::compare_apis);
 }
 
-// COM-4
 #[test]
 fn configuration_and_manifests_only_grow() {
     assert_compatible(CONFIGURATION, schema::compare_inputs);
     assert_compatible(MANIFEST, schema::compare_inputs);
 }
 
-// COM-4
 #[test]
 fn metrics_only_grow() {
     assert_compatible(METRICS, compare_metrics);

@@ -208,7 +208,6 @@ mod tests {
         mask(text.as_bytes()).map(|masked| String::from_utf8(masked).unwrap())
     }
 
-    // ACC-14
     #[test]
     fn callback_urls_are_masked_however_they_are_escaped() {
         for slash in ["/", r"\\/", "%2F", "%2f", "%252F"] {
@@ -220,7 +219,6 @@ mod tests {
         assert_eq!(masked("/callbacks/0123 and callbacksä"), None);
     }
 
-    // ACC-14
     #[test]
     fn shortest_token_is_found_wherever_it_lies_between_the_probes() {
         let cut = format!("/callbacks/{}", &token().to_string()[..=PUBLIC_DIGITS]);
@@ -235,7 +233,6 @@ mod tests {
         }
     }
 
-    // SHR-8
     #[test]
     fn long_word_is_decoded_only_if_it_encodes_text() {
         for (unit, expected) in [("A1", 0), ("aB3", 0), ("Zx09Qw7", 0), ("0", 0), ("Y2FsbGJhY2tz", 1)] {
@@ -243,7 +240,6 @@ mod tests {
         }
     }
 
-    // ACC-14
     #[test]
     fn encoded_urls_are_masked_and_the_json_stays_valid() {
         let url = token().url("https://example.com");

@@ -55,7 +55,6 @@ mod tests {
 
     use super::*;
 
-    // ACC-2
     #[test]
     fn each_half_of_a_cursor_depends_on_the_key_and_the_whole_id() {
         let cursors = [(0, 0), (1, 0), (0, 1), (0, 1 << 127)].map(|(key, id)| {

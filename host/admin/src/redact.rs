@@ -405,7 +405,6 @@ pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Sc
 mod tests {
     use super::*;
 
-    // URL-2
     #[test]
     fn only_the_origin_of_an_absolute_url_is_kept() {
         let mut texts = ["https://a.example:8/hooks/secret?…", "/go/https://a.example/b", ""].map(str::to_owned);

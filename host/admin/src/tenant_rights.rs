@@ -334,7 +334,7 @@ mod tests {
         }
     }
 
-    // ACC-16
+    /// A tenant's token can use only the operations and options on one allowlist.
     #[test]
     fn new_operation_or_option_is_refused_until_it_is_listed() {
         let mut operations = crate::handlers::operations();
@@ -361,7 +361,6 @@ mod tests {
     }
 
     /// The handler of a send reads its own body, so [`check_options`] never sees those fields.
-    // ACC-16
     #[test]
     fn every_field_of_a_send_is_listed() {
         for operation in crate::handlers::operations().iter().filter(|operation| operation.class == Class::Send) {

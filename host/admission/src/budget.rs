@@ -190,7 +190,6 @@ mod tests {
     use super::*;
     use crate::tests::fixture::{options, tenants};
 
-    // ADM-1, ADM-8
     #[test]
     fn only_a_sole_tenant_can_use_the_whole_budget() {
         for (names, expected) in [(&["a"][..], [256, 64, 1, 0]), (&["a", "b"], [192, 48, 1, 0])] {
@@ -201,7 +200,6 @@ mod tests {
         }
     }
 
-    // ADM-1
     #[test]
     fn second_tenant_does_not_enlarge_the_share_of_the_first() {
         let options = IntakeOptions { requests_max: 8, tenants: tenants(&["a"]), ..options() };
@@ -213,7 +211,7 @@ mod tests {
         assert_eq!((held.len(), budget.admit(&a, 1).is_ok(), budget.admit(&b, 1).is_ok()), (8, false, true));
     }
 
-    // SHR-4
+    /// A small webhook or send waits for only a bounded amount of large ones.
     #[test]
     fn large_requests_wait_outside_the_writers_queue() {
         let options = IntakeOptions { bytes_max: 256 << 20, tenants: tenants(&["noisy", "quiet"]), ..options() };

@@ -391,7 +391,6 @@ mod tests {
         assert!(table.find("/in/other/ping").is_none());
     }
 
-    // ADM-4
     #[test]
     fn paths_match_exactly() {
         let table = RouteTable::empty();

@@ -156,7 +156,6 @@ mod tests {
         upload
     }
 
-    // ADM-1, ADM-8
     #[test]
     fn oldest_incomplete_upload_is_evicted() {
         let uploads = Uploads::new(90, Gauge::noop());
@@ -170,7 +169,6 @@ mod tests {
         assert_eq!(uploads.pool.lock().bytes, 0);
     }
 
-    // ADM-8, SHR-5
     #[test]
     fn bursts_evict_only_their_own_tenants() {
         let uploads = Uploads::new(100, Gauge::noop());

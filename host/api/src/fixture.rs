@@ -332,7 +332,6 @@ mod tests {
         }
     }
 
-    // GST-8, HTP-8
     #[test]
     fn exported_headers_keep_their_repetitions_but_no_secrets() {
         let pairs =

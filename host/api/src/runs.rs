@@ -272,7 +272,6 @@ impl<'de> Deserialize<'de> for RawJson {
 mod tests {
     use super::*;
 
-    // RUN-2
     #[test]
     fn result_is_sent_unchanged() {
         let json = r#"{"z":123456789012345678901234567890,"a":1.10,"cut":"ab\ud83d"}"#;

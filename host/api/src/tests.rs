@@ -25,7 +25,6 @@ fn assert_survives<T: DeserializeOwned + Serialize>(response: &Value, value: &st
     assert_eq!(written.matches(value).count(), template.matches(SLOT).count(), "{written}");
 }
 
-// RUN-2
 #[test]
 fn results_progress_and_records_are_read_at_any_depth_and_precision() {
     // It has the fields of both a listed and a started run.

@@ -102,7 +102,6 @@ mod tests {
         held.notes()
     }
 
-    // HTP-5
     #[test]
     fn each_kind_of_write_is_named_once_with_the_line_that_declares_it_safe() {
         let requests = [("shop", "/v1/orders/7/notes?a=1"), ("shop", "/v1/orders/ord_3MtwBw28a3tqPa/notes")];
@@ -113,7 +112,6 @@ mod tests {
         assert_eq!(notes("[{ name = 'shop', idempotency_key_hours = 24 }]", &requests), [""; 0]);
     }
 
-    // HTP-5
     #[test]
     fn pattern_keeps_whatever_may_name_the_endpoint() {
         for path in ["/once11", "/7", "/api/oauth2", "/tax/form1099", "/v1beta1/jobs/1234567890123456:cancel"] {
@@ -122,7 +120,6 @@ mod tests {
         assert_eq!(to_pattern("/2/pages/0192f000-0000-7000-8000-00000000000a/7"), "/2/pages/*/*");
     }
 
-    // HTP-5
     #[test]
     fn write_that_a_preset_declares_safe_is_not_named() {
         let requests = [("pay", "/v1/refunds"), ("slack", "/users.list"), ("slack", "/chat.postMessage")];

@@ -70,7 +70,6 @@ fn frame_bytes(function: &FunctionBody<'_>) -> Option<u32> {
 mod tests {
     use super::*;
 
-    // GST-14
     #[test]
     fn stack_follows_the_largest_frames_whatever_was_built_before() {
         let directory = tempfile::tempdir().unwrap();

@@ -159,7 +159,6 @@ export default connector({
         }
     }
 
-    // GST-11
     #[test]
     #[ignore = "needs node"]
     fn types_describe_the_sandbox_and_follow_the_packs_options() {

@@ -56,7 +56,8 @@ fn file_is_read_however_an_editor_has_saved_it() {
     assert!(error.contains("line 2 is not valid UTF-8: save it as UTF-8"), "{error}");
 }
 
-// DRR-3
+/// The bound on a lane's service gap follows from three properties of its own tenant: the lanes, the latency and the
+/// guaranteed permits.
 #[test]
 fn bound_on_the_service_gap_follows_from_the_envelope() {
     assert_eq!(load("", &[]).unwrap().envelope, forebay_core::lanes::Envelope::CERTIFIED);
@@ -99,7 +100,7 @@ fn integer_overflow_names_the_key() {
     );
 }
 
-// FLG-1
+/// Every setting outside the destination tables is also an environment variable.
 #[test]
 fn flags_override_env_and_env_overrides_file() {
     let file = "[inbound]\nworkers_per_pack = 4\n[flow]\ndeadline_ms = 5000\n[intake]\nlisten = '127.0.0.1:1'\n";
@@ -127,7 +128,6 @@ fn flags_override_env_and_env_overrides_file() {
     assert_eq!(config.shutdown, ShutdownConfig::default());
 }
 
-// FLG-1
 #[test]
 fn variables_override_the_keys_of_a_forward() {
     let file = |verify: &str, to: &str| format!("[forward.my-app]\nverify = '{verify}'\nto = ['{to}']\n");
@@ -171,7 +171,6 @@ fn operational_events_without_notifications_cause_a_warning() {
     assert!(load("", &[]).unwrap().warnings.is_empty());
 }
 
-// NTF-3
 #[test]
 fn notifications_need_a_shared_destination_and_their_owners_are_no_tenants() {
     let load_destination = |name: &str| load("", &[("FOREBAY_NOTIFICATIONS_DESTINATION", name)]);
@@ -198,7 +197,6 @@ fn parses_destination() {
     assert_eq!(destination.weight, 4);
 }
 
-// FLG-1
 #[test]
 fn unknown_keys_report_line_and_suggestion() {
     assert_rejected(
@@ -252,7 +250,6 @@ fn kubernetes_service_variables_produce_one_warning() {
     }
 }
 
-// OBS-3
 #[test]
 fn no_key_echoes_a_credential() {
     let sections = properties(&SCHEMA).map(|(name, schema)| match schema["additionalProperties"].is_object() {
@@ -340,7 +337,6 @@ fn checks_cross_key_constraints() {
     );
 }
 
-// RET-1, RET-2
 #[test]
 fn retention_must_cover_deduplication_window() {
     assert_rejected(
@@ -379,7 +375,6 @@ fn rejects_invalid_destinations() {
     );
 }
 
-// LAN-3
 #[test]
 fn permanent_statuses_accepts_only_failures() {
     let load_statuses = |statuses: &str| {
@@ -396,7 +391,6 @@ fn permanent_statuses_accepts_only_failures() {
     }
 }
 
-// LAN-2
 #[test]
 fn destination_limits_cannot_exceed_half_of_host_limits() {
     let file = "[publish]\nin_flight_max = 60\n[destinations.greedy]\nurl = 'http://a/'\n\
@@ -526,7 +520,6 @@ fn mistyped_bucket_url_is_not_a_directory() {
     load("[objects]\nlocation = './backups:daily'\n", &[]).unwrap();
 }
 
-// OBS-3
 #[test]
 fn debug_output_redacts_secrets() {
     let config = load("[admin]\ntoken = 'a-token-of-20-letters'\n", &[]).unwrap();
@@ -536,7 +529,6 @@ fn debug_output_redacts_secrets() {
     assert!(!format!("{config:?}").contains("letters"));
 }
 
-// OBS-3
 #[test]
 fn proxy_credentials_are_never_shown() {
     let config = load("", &[("FOREBAY_PROXY_URL", "http://user:letters@proxy:3128")]).unwrap();
@@ -592,7 +584,6 @@ fn schema_is_up_to_date() {
     expect_file!["../../../docs/reference/forebay.schema.json"].assert_eq(&format!("{:#}\n", *SCHEMA));
 }
 
-// FLG-1
 #[test]
 fn reference_is_up_to_date() {
     expect_file!["../../../docs/reference/configuration.md"].assert_eq(&reference());
@@ -610,7 +601,6 @@ fn validates_public_url() {
     assert_eq!(load_url("https://a.example/").unwrap().intake.public_url.as_deref(), Some("https://a.example"));
 }
 
-// DRR-1
 #[test]
 fn validates_shard_weights() {
     let load_weights =
@@ -628,7 +618,8 @@ fn host_and_manifest_give_a_flow_ten_seconds_by_default() {
     assert_eq!([load("", &[]).unwrap().flow.deadline, of_manifest], [Duration::from_secs(10); 2]);
 }
 
-// TL-10, CLM-13
+/// With default settings, another host takes over the WorkItems, shards and interrupted attempts of a killed, frozen or
+/// partitioned host within 10 s, whatever the flow's deadline.
 #[test]
 fn default_leases_leave_time_to_take_over_within_ten_seconds() {
     let variables = [("FOREBAY_DATABASE_URL", "postgres://db/forebay"), ("FOREBAY_FLOW_DEADLINE_MS", "600000")];
@@ -668,7 +659,6 @@ fn forward_errors_name_the_keys_of_the_table() {
     );
 }
 
-// ADM-5
 #[test]
 fn forward_without_a_preset_names_its_dedup_key() {
     let table = |key: &str| format!("[forward.a]\nverify = 'plain'\nto = ['x']\n{key}");
@@ -682,7 +672,7 @@ fn forward_without_a_preset_names_its_dedup_key() {
     }
 }
 
-// FWD-2
+/// A forward is a pack, so it supports replays, previews and rollouts.
 #[test]
 fn forward_is_the_pack_that_its_stored_manifest_describes() {
     let table = "[forward.a]\nverify = 'github'\nto = ['x']\ntypes = ['push']\norder_by = \"/it's\\\"\"";
@@ -691,7 +681,6 @@ fn forward_is_the_pack_that_its_stored_manifest_describes() {
     assert_eq!((stored.manifest, stored.digest), (pack.manifest, pack.digest));
 }
 
-// LAN-6
 #[test]
 fn api_destinations_follow_file_rules() {
     let parse = |name: &str, document: serde_json::Value| {

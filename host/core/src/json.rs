@@ -108,7 +108,6 @@ impl<'de> Visitor<'de> for Parsed {
 mod tests {
     use super::*;
 
-    // GST-9
     #[test]
     fn only_unpaired_surrogates_are_replaced() {
         for (text, expected) in [

@@ -278,7 +278,8 @@ mod tests {
         ledger.held(&holder)
     }
 
-    // SHR-1
+    /// Each tenant is guaranteed half of its weighted fair share among the current holders, and at least one unit,
+    /// whatever the others hold and for however long.
     #[test]
     fn holders_that_never_release_leave_a_newcomer_half_of_its_fair_share() {
         let mut ledger = Ledger::new(512);
@@ -287,7 +288,6 @@ mod tests {
         assert_eq!((held[50], held[999]), (5, 1));
     }
 
-    // SHR-1, SHR-2
     #[test]
     fn large_first_requests_are_bounded_and_do_not_lock_out_small_ones() {
         let mut ledger = Ledger::new(64 << 20);
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(fill(&mut ledger, 50, 1, 1 << 20), 4 << 20);
     }
 
-    // SHR-2
+    /// Busy tenants converge on shares in proportion to their weights, within the resource's capacity.
     #[test]
     fn holders_that_release_settle_within_the_capacity_by_weight() {
         let (mut ledger, weights) = (Ledger::new(1_000), [(0, 1), (1, 2), (2, 5)]);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     proptest! {
-        // SHR-1, SHR-2
+        /// The total exceeds the capacity only to honour a guarantee, and only by a bounded amount.
         #[test]
         fn any_history_keeps_the_guarantee_and_the_bound(
             steps in prop::collection::vec((0..20_u32, prop_oneof![1..50_u64, 1..1_200_u64], 0..4_u8), 0..400),

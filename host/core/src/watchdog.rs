@@ -177,7 +177,6 @@ impl RepairBackoff {
 mod tests {
     use super::*;
 
-    // OBS-10
     #[test]
     fn progress_resets_the_age() {
         let mut stopwatch = Stopwatch::default();
@@ -185,7 +184,6 @@ mod tests {
         assert_eq!(ages, [0, 0, 0, 1, 2, 0, 1, 0].map(|rounds| ROUND_INTERVAL * rounds));
     }
 
-    // OBS-9
     #[test]
     fn repairs_back_off_until_the_host_has_been_healthy() {
         let mut backoff = RepairBackoff::default();
@@ -196,7 +194,6 @@ mod tests {
         assert_eq!(repairs(6, true), [0, 5]);
     }
 
-    // OBS-9
     #[test]
     fn only_a_lasting_stall_of_this_host_makes_it_unready() {
         let severity = |stage, age| Some(Overdue { stage, subject: String::new(), age }.finding()?.severity);

@@ -184,7 +184,8 @@ mod tests {
         }
     }
 
-    // OWN-9, RDY-4
+    /// Custom claim services keep their acquire and renew hooks until they declare that they claim by row
+    /// compare-and-swap, or opt in to distributed claims. A supervised pool calls no such hooks.
     #[tokio::test]
     async fn custom_services_take_turns_unless_they_are_distributed() {
         let fixture = Fixture::new().await;
@@ -209,7 +210,8 @@ mod tests {
         assert_eq!((claim(&second).await, claim(&first).await), (1, 0));
     }
 
-    // OWN-9
+    /// If a separate Event loader is supplied, it is authoritative. Without one, the service's repository must be the
+    /// one that finalizes.
     #[tokio::test]
     async fn foreign_repository_needs_a_loader_which_is_then_authoritative() {
         let (fixture, other) = (Fixture::new().await, Fixture::new().await);

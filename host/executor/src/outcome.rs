@@ -273,7 +273,6 @@ mod tests {
         TimerChange::Set { name: "remind".to_owned(), body: Bytes::from_static(b"body"), due: Due::Now }
     }
 
-    // GST-6
     #[test]
     fn action_targets_emitting_pack_and_generation() {
         let event = event(1);
@@ -283,7 +282,6 @@ mod tests {
         assert_eq!((name.as_str(), pack.as_str(), generation), ("remind", "github", GenerationNumber(5)));
     }
 
-    // GST-5
     #[test]
     fn message_ids_are_stable_and_unique() {
         let emitted = || vec![emitted_message(Due::Now), emitted_message(Due::Now)];
@@ -296,7 +294,8 @@ mod tests {
         assert!(ids(&event(2), RECEIVED).all(|id| !first.contains(&id)));
     }
 
-    // REW-5
+    /// A message that is created after a rewind has the ID of a lost one only if the same run has produced the same
+    /// output again.
     #[test]
     fn rerun_with_another_output_gets_other_ids() {
         let event = event(1);
@@ -305,7 +304,6 @@ mod tests {
         assert_ne!(id([1; 32]), id([2; 32]));
     }
 
-    // RPL-1
     #[test]
     fn replay_ids_are_stable_and_differ_from_parent() {
         let emitted = || vec![emitted_message(Due::Now), emitted_message(Due::Now)];

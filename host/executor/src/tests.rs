@@ -71,7 +71,6 @@ async fn execution_records_outcome_and_messages() {
     assert_eq!(executors.progress().finishes(), 2);
 }
 
-// SCH-4
 #[tokio::test]
 async fn flow_runs_only_after_claim_commits() {
     let harness = Harness::new().await;
@@ -100,7 +99,6 @@ async fn flow_runs_only_after_claim_commits() {
     assert_eq!(calls.load(Ordering::SeqCst), 3, "once for each event");
 }
 
-// SCH-5
 #[tokio::test]
 async fn panic_fails_only_its_own_attempt() {
     let harness = Harness::new().await;
@@ -121,7 +119,6 @@ async fn panic_fails_only_its_own_attempt() {
     assert_eq!((done.state, done.failures, done.attempt), (WorkState::Done, 1, 2));
 }
 
-// COA-1
 #[tokio::test]
 async fn slot_hands_off_to_latest_row_of_source() {
     let harness = Harness::new().await;
@@ -151,7 +148,7 @@ async fn slot_hands_off_to_latest_row_of_source() {
     }
 }
 
-// GST-2
+/// A hung guest is terminated at the deadline, and its row is retried.
 #[tokio::test]
 async fn hanging_flow_times_out_without_affecting_others() {
     let harness = Harness::new().await;
@@ -167,7 +164,6 @@ async fn hanging_flow_times_out_without_affecting_others() {
     assert_eq!(failed.failure.unwrap().class, FailureClass::Deadline);
 }
 
-// GST-2
 #[tokio::test]
 async fn host_deadline_caps_manifest_deadline() {
     let harness = Harness::new().await;
@@ -178,7 +174,6 @@ async fn host_deadline_caps_manifest_deadline() {
     assert_eq!(harness.detail(hung).await.failure.unwrap().class, FailureClass::Deadline);
 }
 
-// CLM-6
 #[tokio::test]
 async fn expired_lease_cancels_execution_without_outcome() {
     let harness = Harness::new().await;
@@ -200,7 +195,6 @@ async fn expired_lease_cancels_execution_without_outcome() {
     assert_eq!((row.state, row.attempt, row.failures), (WorkState::Done, 2, 0));
 }
 
-// CLM-6
 #[tokio::test]
 async fn lease_expiry_cancels_execution_during_renewal() {
     let harness = Harness::new().await;
@@ -228,7 +222,6 @@ async fn lease_expiry_cancels_execution_during_renewal() {
     assert_eq!((row.state, row.failures), (WorkState::Processing, 0), "nothing was recorded");
 }
 
-// CLM-6
 #[tokio::test]
 async fn renewal_extends_leases() {
     let harness = Harness::new().await;
@@ -258,7 +251,6 @@ async fn renewal_extends_leases() {
     }
 }
 
-// CLM-5, CLM-6
 #[tokio::test]
 async fn reclaimed_row_is_cancelled_at_next_renewal() {
     let harness = Harness::new().await;
@@ -277,7 +269,6 @@ async fn reclaimed_row_is_cancelled_at_next_renewal() {
     assert_eq!((row.state, row.attempt, row.failures), (WorkState::Done, 2, 0));
 }
 
-// CLM-5
 #[tokio::test]
 async fn stale_lease_cannot_finalize() {
     let harness = Harness::new().await;
@@ -300,7 +291,6 @@ async fn stale_lease_cannot_finalize() {
     assert_eq!(harness.store.queries().event(row.event_id).await.unwrap().unwrap().messages.len(), 1);
 }
 
-// CLM-5
 #[tokio::test]
 async fn unconfirmed_finish_is_applied_once() {
     for fault in CommitFault::ALL {
@@ -325,7 +315,8 @@ async fn unconfirmed_finish_is_applied_once() {
     }
 }
 
-// CLM-7
+/// Retries use capped exponential backoff with jitter. When the budget is exhausted, the row is `dead`, visible and
+/// replayable.
 #[tokio::test]
 async fn failures_back_off_until_budget_is_exhausted() {
     let harness = Harness::new().await;
@@ -350,7 +341,6 @@ async fn failures_back_off_until_budget_is_exhausted() {
     assert_eq!(run_all(&harness, &executors).await, 0);
 }
 
-// CLM-7
 #[tokio::test]
 async fn permanent_failure_is_not_retried() {
     let harness = Harness::new().await;
@@ -361,7 +351,6 @@ async fn permanent_failure_is_not_retried() {
     assert_eq!((row.state, row.failures), (WorkState::Dead, 1));
 }
 
-// CLM-3, CLM-8
 #[tokio::test]
 async fn retrying_head_blocks_lane_until_dead() {
     let harness = Harness::new().await;
@@ -384,7 +373,6 @@ async fn retrying_head_blocks_lane_until_dead() {
     assert_eq!(harness.detail(next).await.state, WorkState::Done);
 }
 
-// CLM-8
 #[tokio::test]
 async fn skip_policy_lets_successors_pass_retrying_head() {
     let harness = Harness::new().await;
@@ -432,7 +420,6 @@ async fn rows_of_unloaded_generation_are_released() {
     assert_eq!((row.state, row.failures), (WorkState::Ready, 0));
 }
 
-// CLM-7
 #[tokio::test]
 async fn corrupt_event_fails_without_affecting_batch() {
     let harness = Harness::new().await;
@@ -459,7 +446,7 @@ async fn corrupt_event_fails_without_affecting_batch() {
     assert_eq!(harness.detail(corrupt).await.state, WorkState::Dead, "the retry budget is exhausted");
 }
 
-// GST-4, CLM-7: Output that the database cannot hold fails the run and counts against its retry budget.
+/// Output that the database cannot hold fails the run and counts against its retry budget.
 #[tokio::test]
 async fn unstorable_outcome_is_recorded_as_failure() {
     let harness = Harness::new().await;

@@ -100,7 +100,6 @@ impl<H: Clone + Eq + Hash, V> EvictionQueue<H, V> {
 mod tests {
     use super::*;
 
-    // SHR-5
     #[test]
     fn largest_holder_loses_its_oldest_entry() {
         let mut queue = EvictionQueue::default();

@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
 
-    // SHR-8
+    /// Long computations run outside the shared async runtime.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_during_offloaded_work() {
         let work = || {
@@ -99,7 +99,6 @@ mod tests {
         env::spawn("work", compute(None, usize::MAX, work)).await.unwrap().unwrap();
     }
 
-    // SHR-8
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn waiting_and_nested_work_hold_no_slot_of_their_own() {
         static RUNNING: AtomicUsize = AtomicUsize::new(0);

@@ -171,7 +171,6 @@ mod tests {
         std::iter::from_fn(|| quota.acquire(tenant.as_ref(), amount).ok()).collect()
     }
 
-    // ADM-8
     #[test]
     fn busy_tenants_leave_room_for_others() {
         let quota = Quota::new(256, Gauge::noop());
@@ -181,7 +180,8 @@ mod tests {
         }
     }
 
-    // ACC-7
+    /// Tokens of one tenant cannot exhaust the API's connections or concurrent requests, and all tenants together
+    /// cannot lock out an operator.
     #[test]
     fn tenants_cannot_use_the_reserve() {
         let quota = Quota::with_reserve(32);
@@ -191,7 +191,6 @@ mod tests {
         assert_eq!(quota.ledger.lock().total(), 0);
     }
 
-    // SND-3
     #[test]
     fn only_a_sole_permit_grows_beyond_the_share() {
         let quota = Quota::new(100, Gauge::noop());

@@ -53,7 +53,6 @@ fn build() -> Result<PrometheusHandle, BuildError> {
 mod tests {
     use super::*;
 
-    // OBS-1
     #[test]
     fn durations_and_counts_use_separate_buckets() {
         let handle = install().unwrap();

@@ -294,7 +294,8 @@ mod tests {
         request
     }
 
-    // SCH-6
+    /// An execution that has its response gets a slot before the claimed executions of its tenant and class, but it
+    /// cannot starve them: each is passed only a bounded number of times.
     #[test]
     fn urgent_requests_pass_a_waiting_one_a_bounded_number_of_times() {
         let semaphore = FairSemaphore::strict(1);
@@ -313,7 +314,7 @@ mod tests {
         assert!(passes == PASSES_MAX - 1 && ordinary.as_mut().now_or_never().is_some(), "{passes}");
     }
 
-    // SHR-4, CLM-10
+    /// The sharing is work-conserving: what one tenant does not use goes to the others.
     #[test]
     fn lone_tenant_gets_everything_and_newcomers_do_not_wait_for_it() {
         let semaphore = FairSemaphore::new(64, TenantDirectory::default());
@@ -329,7 +330,6 @@ mod tests {
         assert_eq!((state.ledger.total(), state.queues.len()), (0, 0));
     }
 
-    // CLM-10
     #[test]
     fn released_capacity_is_divided_by_weight() {
         let semaphore = FairSemaphore::new(8, TenantDirectory::from_iter([("b".parse().unwrap(), 3)]));
@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(["a", "b"].map(|tenant| state.ledger.held(&tenant.parse().ok())), [2, 6]);
     }
 
-    // SHR-4
+    /// Work waits by tenant, never behind another tenant's backlog, and a strict semaphore never exceeds its capacity.
     #[test]
     fn tenants_alternate_at_a_strict_semaphore() {
         let semaphore = FairSemaphore::strict(1);
@@ -356,7 +356,6 @@ mod tests {
         assert_eq!(order, "abcaba");
     }
 
-    // SHR-4
     #[test]
     fn large_first_request_is_not_overtaken_for_ever() {
         let semaphore = FairSemaphore::new(100, TenantDirectory::default());

@@ -85,7 +85,6 @@ mod tests {
 
     use super::*;
 
-    // STP-17
     #[tokio::test]
     async fn backoff_wakes_an_idle_writer_and_the_watchers_of_the_gates() {
         let fixture = Fixture::new().await;

@@ -104,7 +104,6 @@ mod tests {
 
     use super::*;
 
-    // OBS-1, OBS-3
     #[test]
     fn attempts_are_labelled_by_destination_and_outcome() {
         let recorder = PrometheusBuilder::new().build_recorder();

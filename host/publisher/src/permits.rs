@@ -290,7 +290,6 @@ mod tests {
         assert_eq!(waiter.poll(&[]).len(), 1);
     }
 
-    // DST-5
     #[test]
     fn connection_outlasts_its_permit_and_then_wakes_a_waiting_shard() {
         let limits = InFlightLimits { messages: 100, bytes: 1 << 20 };

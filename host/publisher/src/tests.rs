@@ -179,7 +179,6 @@ fn after(result: ClaimResult) -> AfterAttempt {
     }
 }
 
-// TL-4, TL-5
 #[tokio::test]
 async fn admission_is_durable_before_send_and_blocks_cancel() {
     let (mut sink, permits) = held_sink("200 OK").await;
@@ -200,7 +199,8 @@ async fn admission_is_durable_before_send_and_blocks_cancel() {
     assert_eq!((stored.entry.state, stored.detail.status), (MessageState::Published, Some(200)));
 }
 
-// DRR-8
+/// Small messages do not wait for the payloads of large ones to be loaded, and tenants share the bytes that each
+/// Publish Admission loads.
 #[tokio::test]
 async fn large_messages_delay_neither_small_ones_nor_those_of_other_tenants() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -218,7 +218,6 @@ async fn large_messages_delay_neither_small_ones_nor_those_of_other_tenants() {
     drop(calls);
 }
 
-// TL-5
 #[tokio::test]
 async fn cancelled_or_rescheduled_message_is_not_sent() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -232,7 +231,6 @@ async fn cancelled_or_rescheduled_message_is_not_sent() {
     assert!(!sink.open.has_changed().unwrap(), "unexpected connection");
 }
 
-// TL-4, TL-7
 #[tokio::test]
 async fn former_owner_admits_nothing_but_records_what_it_has_sent() {
     let (mut sink, permits) = held_sink("200 OK").await;
@@ -283,7 +281,7 @@ async fn message_to_unknown_destination_is_recalled() {
     assert_eq!(fixture.publish_one(&message).await, ClaimResult::Recalled, "must not count as a store failure");
 }
 
-// LAN-6: the publisher sees destination changes before the shards do.
+/// The publisher sees destination changes before the shards do.
 #[tokio::test]
 async fn removing_destination_recalls_queued_claims() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -297,7 +295,7 @@ async fn removing_destination_recalls_queued_claims() {
     assert!(!sink.open.has_changed().unwrap(), "unexpected connection");
 }
 
-// TL-4, LAN-3
+/// Becoming due does not start an attempt: a claim acquires permits, and can release them again.
 #[tokio::test]
 async fn recall_frees_permit_and_leaves_message_unchanged() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -329,7 +327,6 @@ async fn recall_frees_permit_and_leaves_message_unchanged() {
     assert!(!sink.open.has_changed().unwrap(), "unexpected connection");
 }
 
-// LAN-2
 #[tokio::test]
 async fn hanging_destination_does_not_block_others() {
     let (mut tarpit, permits) = held_sink("200 OK").await;
@@ -351,7 +348,6 @@ async fn hanging_destination_does_not_block_others() {
     assert_eq!(collect(&mut settlements).len(), 8);
 }
 
-// TL-4, TL-6
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settlements_match_store_under_random_faults() {
     for seed in 0..4 {

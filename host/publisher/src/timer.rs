@@ -93,7 +93,8 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    // BLB-7
+    /// A transfer that stays below a minimum rate times out too. For a response, that rule applies only after 15
+    /// minutes.
     #[test]
     fn progress_earns_credit_up_to_the_timeout() {
         let timer = Timer { timeout: 10 * HOUR, ..Timer::start(HOUR) };
@@ -104,7 +105,6 @@ mod tests {
         assert_eq!([1_000, 2 * HOUR.as_secs() * BYTES_PER_SECOND_MIN, 1 << 36].map(hours_after), [1.0, 3.0, 10.0]);
     }
 
-    // HTP-5
     #[tokio::test(start_paused = true)]
     async fn answer_that_has_waited_through_a_freeze_beats_the_timeout() {
         let timer = Timer::start(HOUR);
@@ -118,7 +118,6 @@ mod tests {
         assert_eq!(result, Ok(Ok(())));
     }
 
-    // BLB-7
     #[tokio::test]
     async fn waiting_for_storage_does_not_count() {
         let timer = Timer::start(Duration::ZERO);

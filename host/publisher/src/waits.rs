@@ -100,7 +100,6 @@ impl Waits {
 mod tests {
     use super::*;
 
-    // OBS-16
     #[tokio::test(start_paused = true)]
     async fn only_a_lasting_wait_is_a_finding() {
         let waits = Waits::default();

@@ -272,7 +272,6 @@ mod tests {
 
     use super::*;
 
-    // LAN-10
     #[tokio::test]
     async fn hosts_share_the_losses_the_trials_and_the_recovery() {
         let fixture = Fixture::new().await;
@@ -297,7 +296,7 @@ mod tests {
         assert_eq!(pass_on_all().await, [Passage::Open; 6]);
     }
 
-    // LAN-10
+    /// If writes fail from only some hosts, the bound on held writes applies to each of those.
     #[tokio::test]
     async fn successes_of_another_host_let_no_further_writes_be_lost() {
         let fixture = Fixture::new().await;

@@ -96,7 +96,6 @@ mod tests {
     use super::*;
     use crate::pressure::PressureLevel;
 
-    // PRS-3
     #[test]
     fn easing_of_any_pressure_wakes_the_scheduler() {
         let normal = HostPressure::default();

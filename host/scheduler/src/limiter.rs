@@ -216,7 +216,6 @@ mod tests {
         }
     }
 
-    // PRS-2
     #[test]
     fn budget_counts_rows_not_slots() {
         let decide =
@@ -227,7 +226,6 @@ mod tests {
         assert_eq!(decide(11), Admission::Deny(Reason::BudgetExhausted));
     }
 
-    // PRS-2
     #[test]
     fn exhausted_shared_budget_allows_only_stale_rows() {
         let decide = |local_rows, processing_rows| {
@@ -248,7 +246,6 @@ mod tests {
         assert_eq!(decide(5_000), Admission::Grant { rows: CLAIM_ROWS_MAX });
     }
 
-    // PRS-1
     #[test]
     fn failing_store_backs_off_then_allows_only_stale_rows() {
         let failing = StoreHealth::Healthy.after_failure(NOW, b"pack");
@@ -263,7 +260,8 @@ mod tests {
         assert_eq!(admit(&probe_failed), Admission::StaleOnly { rows: 64, reason });
     }
 
-    // PRS-3, PRS-1
+    /// The limiter may deny a claim, shrink it or allow only stale reclaims, which take over rows whose lease has
+    /// expired.
     #[test]
     fn resource_levels_shrink_restrict_or_deny_claims() {
         let decide = |host| admit(&Pressure { host, ..pressure() });
@@ -288,7 +286,6 @@ mod tests {
         }
     }
 
-    // PRS-3
     #[test]
     fn waiting_guest_calls_reduce_claim_size() {
         let decide = |calls_waiting| admit(&Pressure { calls_waiting, ..pressure() });
@@ -297,7 +294,6 @@ mod tests {
         assert_eq!(decide(64), Admission::Deny(Reason::Guests));
     }
 
-    // PRS-3
     #[test]
     fn exhausted_shared_budget_denies_without_stale_rows() {
         let decide =
@@ -307,7 +303,7 @@ mod tests {
         assert_eq!((decide(Some(3)), decide(None)), (stale_only, stale_only));
     }
 
-    // PRS-1: Admission is monotonic. Added pressure never turns a stale-only decision into a grant.
+    /// Admission is monotonic. Added pressure never turns a stale-only decision into a grant.
     #[test]
     fn more_pressure_never_allows_more() {
         let rank = |admission: Admission| match admission {

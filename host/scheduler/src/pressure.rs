@@ -77,7 +77,6 @@ pub(super) fn disk_level(capacity: Headroom) -> PressureLevel {
 mod tests {
     use super::*;
 
-    // PRS-3
     #[test]
     fn pool_level_reflects_wait_time_and_timeouts() {
         let ms = Duration::from_millis;
@@ -87,7 +86,6 @@ mod tests {
         assert_eq!(pool_level(ms(0), 1), PressureLevel::Exhausted);
     }
 
-    // PRS-3
     #[test]
     fn memory_and_disk_levels_reflect_free_space() {
         let gib = 1024 * MIB;

@@ -83,7 +83,6 @@ mod tests {
 
     use super::*;
 
-    // PRS-3
     #[tokio::test]
     async fn measures_host_memory_and_pool_waits() {
         let fixture = Fixture::with(|options| options.read_timeout = Duration::from_secs(2)).await;

@@ -624,7 +624,6 @@ mod tests {
         }
     }
 
-    // SCH-3
     #[tokio::test]
     async fn enqueue_wakes_each_wait_for_work() {
         let harness = Harness::new().await;
@@ -632,7 +631,6 @@ mod tests {
         assert_wakes(&harness, &ticks, async |_, _| _ = harness.enqueue(["a"]).await).await;
     }
 
-    // SCH-3
     #[tokio::test]
     async fn handle_wakes_each_wait_for_the_supervisor() {
         let ticks = [DRAINED, NO_SLOT, OVERDRAWN, Tick::NothingLoaded, Tick::Denied(Reason::Memory)];

@@ -44,7 +44,7 @@ fn scheduler_with_handle(
     CentralClaimScheduler::new(options, executors.clone(), harness.env.clone(), handle.clone())
 }
 
-// SCH-1
+/// Each host has one scheduler per pack, even for a single executor, and only the scheduler claims.
 #[tokio::test]
 async fn single_executor_claims_through_scheduler() {
     let harness = Harness::new().await;
@@ -61,7 +61,7 @@ async fn single_executor_claims_through_scheduler() {
     assert_eq!(executors.progress().claims(), 4);
 }
 
-// SCH-2
+/// Each host runs exactly one queue scanner per pack, regardless of the executor count.
 #[tokio::test]
 async fn more_executors_make_fewer_larger_claims() {
     let mut claims = Vec::new();
@@ -100,7 +100,6 @@ async fn no_claim_without_free_slot() {
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 1 });
 }
 
-// PRS-2
 #[tokio::test]
 async fn drain_budget_applies_despite_free_slots() {
     let harness = Harness::new().await;
@@ -130,7 +129,7 @@ async fn unloaded_generations_are_not_claimed() {
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 1 });
 }
 
-// PRS-1
+/// A stale-only decision never becomes a fresh claim.
 #[tokio::test]
 async fn failed_probe_claims_only_stale_rows() {
     let harness = Harness::new().await;
@@ -152,7 +151,6 @@ async fn failed_probe_claims_only_stale_rows() {
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 1 });
 }
 
-// PRS-1
 #[tokio::test]
 async fn backs_off_after_store_failure() {
     let harness = Harness::new().await;
@@ -169,7 +167,6 @@ async fn backs_off_after_store_failure() {
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Failed);
 }
 
-// CLM-5
 #[tokio::test]
 async fn unconfirmed_claim_recovers_after_lease_expiry() {
     for (loss, attempt) in [(CommitFault::BeforeCommit, 1), (CommitFault::AfterCommit, 2)] {
@@ -191,7 +188,7 @@ async fn unconfirmed_claim_recovers_after_lease_expiry() {
     }
 }
 
-// CLM-5: The rows are looked up by the claim's lease token.
+/// The rows are looked up by the claim's lease token.
 #[tokio::test]
 async fn unconfirmed_claim_is_released_before_lease_expiry() {
     for loss in CommitFault::ALL {
@@ -213,7 +210,6 @@ async fn unconfirmed_claim_is_released_before_lease_expiry() {
     }
 }
 
-// SCH-3
 #[tokio::test]
 async fn idle_scheduler_claims_only_when_notified() {
     let harness = Harness::new().await;
@@ -252,7 +248,6 @@ async fn assert_retries_without_polling(
     task.await.unwrap();
 }
 
-// SCH-3
 #[tokio::test]
 async fn delayed_row_is_claimed_when_due_without_polling() {
     let harness = Harness::with_system_clock().await;
@@ -286,7 +281,6 @@ async fn backlog_is_drained_in_batches() {
     assert!(executors.progress().claims() < 100, "{} claims", executors.progress().claims());
 }
 
-// SCH-3
 #[tokio::test]
 async fn unclaimable_overdue_row_does_not_mask_timer() {
     let mut harness = Harness::with_system_clock().await;
@@ -327,7 +321,6 @@ async fn released_rows_do_not_count_as_progress() {
     assert_eq!((executors.progress().last_progress_at(), executors.progress().finishes()), (Duration::ZERO, 0));
 }
 
-// RDY-7
 #[tokio::test]
 async fn waiting_for_abandoned_rows_does_not_count_as_progress() {
     let harness = Harness::new().await;

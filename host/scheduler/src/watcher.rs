@@ -150,7 +150,6 @@ mod tests {
 
     use super::*;
 
-    // SQL-13
     #[tokio::test]
     async fn announcement_wakes_a_busy_or_an_idle_scheduler() {
         let harness = Harness::new().await;

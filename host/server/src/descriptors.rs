@@ -211,7 +211,6 @@ mod tests {
     use super::super::tests::config;
     use super::*;
 
-    // LAN-9
     #[test]
     fn default_for_messages_in_flight_fits_the_descriptors() {
         let in_flight = |settings, limit| ConnectionLimits::within(&config(settings), Some(limit)).in_flight;
@@ -220,7 +219,6 @@ mod tests {
         assert_eq!(in_flight(&[("publish.in_flight_max", "3000")], 4_096), 3_000);
     }
 
-    // WRK-3
     #[test]
     fn rejects_config_that_exceeds_limit() {
         let defaults = config(&[]);
@@ -239,7 +237,6 @@ mod tests {
         assert_eq!(error.to_string(), expected);
     }
 
-    // WRK-3
     #[test]
     fn warns_unless_the_limit_covers_the_overdraft() {
         let config = config(&[]);
@@ -252,7 +249,6 @@ mod tests {
         assert!(!warns(peak + limits.in_flight + 2 * limits.admin));
     }
 
-    // ADM-8
     #[test]
     fn intake_connections_fit_the_limit() {
         let [low, medium, high] =
@@ -261,7 +257,7 @@ mod tests {
         assert!((1_024..2_048).contains(&medium), "{medium}");
     }
 
-    // SHR-5
+    /// The number of tenants' servers to which connections are kept alive grows with the file descriptor limit.
     #[test]
     fn keep_alive_for_tenants_grows_with_the_limit() {
         let [low, medium, high] =

@@ -145,7 +145,6 @@ fn preflight_reports_all_problems_with_lines() {
     assert_eq!(checks::configuration(&super::tests::config(&[])), []);
 }
 
-// OBS-1
 #[tokio::test]
 async fn every_metric_has_help_text() {
     let dir = tempfile::tempdir().unwrap();
@@ -164,7 +163,6 @@ async fn every_metric_has_help_text() {
     running.shutdown(TIMEOUT).await.unwrap();
 }
 
-// OBS-2
 #[test]
 fn default_worker_count_is_safe_maximum() {
     let config = forebay_config::Config::load(&forebay_config::Sources::default()).unwrap();

@@ -301,7 +301,6 @@ fn sqlite_class(code: i32, message: &str) -> Class {
 mod tests {
     use super::*;
 
-    // SQL-2
     #[test]
     fn oceanbase_timeout_is_not_retried_as_a_conflict() {
         assert_eq!(mysql_class(6235).0, Class::Conflict);

@@ -546,7 +546,6 @@ mod tests {
         assert!(tables.contains(&"schedule_cursor") && !tables.contains(&"schedule_tick"), "{tables:?}");
     }
 
-    // MIG-3
     #[test]
     fn line_endings_change_neither_checksums_nor_statements() {
         let unix = "-- A table; with a comment.\nCREATE TABLE t (\n  a BIGINT\n);\n\nINSERT INTO t VALUES (1);\n";

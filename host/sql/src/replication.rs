@@ -255,7 +255,6 @@ mod tests {
         assert!(finding.severity == severity && finding.detail.contains(text), "{finding:?}");
     }
 
-    // RDY-8
     #[test]
     fn named_standbys_count_only_if_commits_wait_for_a_connected_one() {
         for (names, level, [connected, synchronous, idle_slots], severity, text) in [
@@ -279,7 +278,6 @@ mod tests {
         }
     }
 
-    // RDY-8
     #[test]
     fn semi_synchronous_replication_is_lossless_only_if_it_is_strict() {
         let strict = [("enabled", "on"), ("status", "on"), ("clients", "1"), ("timeout", "86400000")];

@@ -174,7 +174,6 @@ mod tests {
         String::from_utf8_lossy(&output.stdout).matches("MARKER").count()
     }
 
-    // ERA-6
     #[tokio::test]
     async fn deleted_rows_are_in_neither_file_once_the_readers_let_the_wal_be_emptied() {
         let directory = tempfile::tempdir().unwrap();

@@ -335,7 +335,6 @@ mod tests {
         server.session_options(Purpose::Writes(Isolation::Snapshot)).on_connect.join(";")
     }
 
-    // MAT-3
     #[test]
     fn mariadb_snapshot_isolation_is_turned_off() {
         assert!(setup(&[("innodb_snapshot_isolation", "ON")]).contains("SET SESSION innodb_snapshot_isolation = OFF"));

@@ -304,7 +304,7 @@ mod tests {
         assert!(with_log("off").is_empty());
     }
 
-    // SQL-7
+    /// A setting that can lose or alter data is critical, unless it only risks durability and the URL accepts that.
     #[test]
     fn only_durability_can_be_waived() {
         for (name, value, waived_severity) in [

@@ -53,14 +53,12 @@ fn whole_seconds(duration: Duration) -> Duration {
 mod tests {
     use super::*;
 
-    // SQL-5
     #[test]
     fn attempt_outlasts_a_listed_host_that_does_not_answer() {
         let url: crate::DatabaseUrl = "postgres://a,b/db".parse().unwrap();
         assert!(url.connect_timeout() < TransactionTimeouts::for_lease(Duration::from_secs(6)).attempt);
     }
 
-    // CLM-6
     #[test]
     fn renewal_that_times_out_can_be_repeated() {
         for seconds in [6, 15, 30, 3_600] {

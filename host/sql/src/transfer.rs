@@ -396,7 +396,6 @@ mod tests {
         paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
     }
 
-    // MOV-2
     #[tokio::test]
     async fn reading_a_stopped_store_changes_no_file() {
         let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";

@@ -490,7 +490,8 @@ mod tests {
         url.hosts().into_iter().map(is_verified).collect()
     }
 
-    // SQL-3
+    /// If the database URL asks for verification, or says nothing about TLS and names another machine, the host
+    /// connects only over TLS, to a server with a valid certificate.
     #[test]
     fn server_on_another_machine_is_verified_unless_the_url_says_otherwise() {
         for scheme in ["postgres", "mysql"] {

@@ -354,7 +354,6 @@ mod tests {
         assert_eq!([Witness::decode(&encoded[..16]), Witness::decode(&encoded[1..])], [None, None]);
     }
 
-    // REW-1
     #[test]
     fn unconfirmed_commit_of_one_connection_does_not_hide_a_lost_one_of_another() {
         let witness = witness(vec![3, 9]);

@@ -146,7 +146,6 @@ mod tests {
         ServingGeneration { pack, number, active: true, activated_at: None, has_claimable: false, pack_has_runs: false }
     }
 
-    // GST-6
     #[test]
     fn lingering_is_bounded_by_count_and_time() {
         let mut demand = Demand::default();
@@ -156,7 +155,7 @@ mod tests {
         assert_eq!(evict(&all[1..], LINGER), [key("a", 3), key("a", 2)]);
     }
 
-    // IDL-1
+    /// The active generation of a pack that is in use stays loaded, and so do those of the most recently used packs.
     #[test]
     fn all_packs_in_use_are_loaded_but_only_a_few_idle_ones() {
         let packs = ["a", "b", "c", "d", "e", "f"];
@@ -169,7 +168,7 @@ mod tests {
         assert!(idle.len() == WARM_PACKS && idle.contains(&key("f", 9)), "{idle:?}");
     }
 
-    // IDL-2
+    /// A wrong answer of the survey can delay work, but strands none.
     #[test]
     fn rows_that_the_counters_lack_load_their_generation() {
         let mut demand = Demand::default();

@@ -248,7 +248,6 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &Rewinds, now: Timestamp) -> Va
 mod tests {
     use super::*;
 
-    // OBS-7
     #[test]
     fn storm_lists_the_largest_incidents_and_counts_all() {
         let since = Timestamp::default();

@@ -170,7 +170,7 @@ mod tests {
         assert_eq!((preconditions.verdict(&pack()), preconditions.has_pending_scan()), (Verdict::Undecided, false));
     }
 
-    // RDY-1, RDY-2: an inconclusive check changes nothing.
+    /// An inconclusive check changes nothing.
     #[tokio::test]
     async fn verdict_changes_only_on_confirmed_results() {
         let fixture = Fixture::new().await;

@@ -338,7 +338,8 @@ mod tests {
         fixture.store.queries().stats().await.unwrap().work_items.values().sum()
     }
 
-    // TMR-3
+    /// A schedule creates one Event per tick and enabled tenant, on any number of hosts. Missed ticks collapse into
+    /// one.
     #[tokio::test]
     async fn hosts_create_one_event_per_tick_and_tenant() {
         let fixture = Fixture::new().await;
@@ -351,7 +352,6 @@ mod tests {
         assert_eq!(fixture.claim(10).await.len(), 2, "runs of a schedule must not overlap");
     }
 
-    // TMR-5
     #[tokio::test]
     async fn ticks_of_many_tenants_are_spread_over_a_quarter_of_the_period() {
         let fixture = Fixture::new().await;
@@ -375,7 +375,6 @@ mod tests {
         assert!(totals.windows(2).all(|pair| pair[1] - pair[0] <= 25), "{totals:?}");
     }
 
-    // REW-8
     #[test]
     fn hold_stops_ticks_and_changes_every_tenant() {
         let name: TenantName = "acme".parse().unwrap();
@@ -387,7 +386,6 @@ mod tests {
         }
     }
 
-    // TMR-4
     #[tokio::test]
     async fn lagging_host_does_not_suppress_the_new_cadence() {
         let fixture = Fixture::new().await;
@@ -399,7 +397,6 @@ mod tests {
         assert_eq!(poll_all(&fixture).await, 2);
     }
 
-    // TMR-3
     #[tokio::test]
     async fn tick_from_a_wrong_clock_does_not_suspend_the_schedule() {
         let fixture = Fixture::new().await;

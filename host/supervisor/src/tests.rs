@@ -97,7 +97,6 @@ async fn duplicate_pack_fails_startup() {
     assert!(matches!(error, SuperviseError::DuplicatePack(_)), "{error}");
 }
 
-// GST-6
 #[tokio::test]
 async fn unloadable_pack_is_reported_and_isolated() {
     let harness = Harness::new().await;
@@ -119,7 +118,6 @@ async fn unloadable_pack_is_reported_and_isolated() {
     supervisor.drain().await;
 }
 
-// GST-6, RPL-1
 #[tokio::test]
 async fn replay_reloads_generation() {
     let harness = Harness::new().await;
@@ -170,7 +168,6 @@ async fn generation_that_cannot_be_read_keeps_host_unready() {
     supervisor.drain().await;
 }
 
-// GST-6
 #[tokio::test]
 async fn later_generation_joins_existing_pool() {
     let harness = Harness::new().await;

@@ -131,7 +131,7 @@ impl Cluster {
     }
 }
 
-// CRD-1, CRD-3
+/// The credential replaces the request's own header, in any spelling.
 #[tokio::test]
 async fn static_credentials_are_sent_protected_and_masked() {
     let cluster = Cluster::new().await;
@@ -153,7 +153,7 @@ async fn static_credentials_are_sent_protected_and_masked() {
     }
 }
 
-// CRD-1
+/// Masking never depends on a partial match.
 #[tokio::test]
 async fn guest_cannot_probe_or_evade_masking() {
     let cluster = Cluster::new().await;
@@ -165,7 +165,6 @@ async fn guest_cannot_probe_or_evade_masking() {
     assert_eq!(access.mask(binary(TOKEN).into()), binary(&"*".repeat(TOKEN.len())));
 }
 
-// CRD-1
 #[tokio::test]
 async fn streamed_body_is_masked_across_chunks() {
     let cluster = Cluster::new().await;
@@ -190,7 +189,6 @@ async fn streamed_body_is_masked_across_chunks() {
     assert_eq!(streamed, text.replace(TOKEN, &"*".repeat(TOKEN.len())).as_bytes());
 }
 
-// CRD-1
 #[tokio::test]
 async fn token_in_the_path_is_masked_in_an_error() {
     const PATH: &str = "/organization_memberships/T0123/x9Kq2mVb7RtY4wLp8NcZ1aHs";
@@ -215,7 +213,6 @@ async fn token_in_the_path_is_masked_in_an_error() {
     }
 }
 
-// CRD-1
 #[tokio::test]
 async fn header_with_the_credential_in_its_name_is_removed() {
     let cluster = Cluster::new().await;
@@ -228,7 +225,6 @@ async fn header_with_the_credential_in_its_name_is_removed() {
     assert_eq!(Vec::from_iter(headers.keys()), ["x-mixed-case"]);
 }
 
-// CRD-17
 #[tokio::test]
 async fn only_hops_below_the_base_url_are_signed() {
     let mut cluster = Cluster::new().await;
@@ -254,7 +250,7 @@ async fn only_hops_below_the_base_url_are_signed() {
     }
 }
 
-// HTP-3
+/// Decoding takes a bounded amount of memory across the host, of which each tenant has a share.
 #[tokio::test]
 async fn decoder_windows_are_bounded_and_shared() {
     let cluster = Cluster::new().await;
@@ -305,7 +301,8 @@ async fn decoder_windows_are_bounded_and_shared() {
     assert!(client.call(None, request("br"), 1, deadline).await.is_err(), "it has no permit");
 }
 
-// CRD-4, CRD-8
+/// A tenant uses its own credential. A shared one applies only if the destination allows it and the tenant's binding
+/// does not override the URL.
 #[tokio::test]
 async fn shared_credential_needs_consent_and_ignores_bindings() {
     let mut cluster = Cluster::new().await;
@@ -325,7 +322,7 @@ async fn shared_credential_needs_consent_and_ignores_bindings() {
     assert!(cluster.header().contains("is not set"));
 }
 
-// CRD-2
+/// Credentials are encrypted under a key that is kept outside the database, and that can be rotated while hosts run.
 #[tokio::test]
 async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     let cluster = Cluster::new().await;
@@ -353,7 +350,6 @@ async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     assert_eq!(cluster.header(), format!("Bearer {TOKEN}"));
 }
 
-// CRD-2
 #[tokio::test]
 async fn rekey_encrypts_the_url_of_an_old_binding_and_rotates_its_key() {
     let cluster = Cluster::new().await;
@@ -374,7 +370,6 @@ async fn rekey_encrypts_the_url_of_an_old_binding_and_rotates_its_key() {
     assert_eq!(bound_url(), url);
 }
 
-// CRD-20
 #[tokio::test]
 async fn encryption_check_follows_keys_and_rows() {
     let cluster = Cluster::new().await;
@@ -413,7 +408,8 @@ async fn encryption_check_follows_keys_and_rows() {
     assert!(report().await.contains("decrypts all 3"));
 }
 
-// CRD-5
+/// An OAuth2 credential is refreshed by one host at a time. A new refresh token is durable before its access token is
+/// used, and a failure never erases it.
 #[tokio::test]
 async fn refresh_is_single_flight_and_never_loses_the_grant() {
     let cluster = Cluster::new().await;
@@ -451,7 +447,6 @@ async fn refresh_is_single_flight_and_never_loses_the_grant() {
     assert_eq!(spent_tokens(&mut endpoint), ["r0", "r1", "r1", "r1", "r3", "r4", "r4"]);
 }
 
-// TEN-10, REW-8
 #[tokio::test]
 async fn grant_is_refreshed_for_a_disabled_tenant_but_not_during_a_hold() {
     let cluster = Cluster::new().await;
@@ -468,7 +463,6 @@ async fn grant_is_refreshed_for_a_disabled_tenant_but_not_during_a_hold() {
     }
 }
 
-// CRD-5
 #[tokio::test]
 async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
     let (mut cluster, latch) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
@@ -489,7 +483,6 @@ async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
 }
 
-// CRD-5, TL-16
 #[tokio::test]
 async fn refresh_is_not_taken_over_just_after_writes_have_failed() {
     let (mut cluster, latch) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
@@ -527,7 +520,6 @@ async fn slow_refresh() -> (Cluster, Sink, Arc<Semaphore>) {
     (cluster, endpoint, latch)
 }
 
-// CRD-5
 #[tokio::test]
 async fn slow_refresh_is_not_taken_over_and_its_answer_is_kept() {
     let (cluster, mut endpoint, latch) = slow_refresh().await;
@@ -549,7 +541,6 @@ async fn slow_refresh_is_not_taken_over_and_its_answer_is_kept() {
     assert_eq!(spent_tokens(&mut endpoint), ["r1"]);
 }
 
-// CRD-5
 #[tokio::test]
 async fn host_that_shuts_down_finishes_its_refresh_and_starts_no_other() {
     let (cluster, mut endpoint, latch) = slow_refresh().await;
@@ -567,7 +558,6 @@ async fn host_that_shuts_down_finishes_its_refresh_and_starts_no_other() {
     assert_eq!(spent_tokens(&mut endpoint).len(), 0);
 }
 
-// CRD-5, TEN-3
 #[tokio::test]
 async fn token_requests_obey_the_address_guard() {
     let mut endpoint = token_endpoint([reply(200, r#"{"access_token":"a1"}"#)]).await;
@@ -588,7 +578,6 @@ async fn token_requests_obey_the_address_guard() {
     submit(&cluster.hosts[0], "", oauth(&endpoint)).await.unwrap();
 }
 
-// CRD-7
 #[tokio::test]
 async fn settings_are_merged_per_tenant() {
     let cluster = Cluster::new().await;
@@ -609,7 +598,6 @@ async fn store_unreadable(cache: &ResourceCache, kind: &'static str) {
     cache.update(&key, |_| Ok(Some(ResourceOp::Set(r#"{"format":2}"#.to_owned())))).await.unwrap();
 }
 
-// ACC-19
 #[tokio::test]
 async fn only_an_operator_replaces_unreadable_settings() {
     let cluster = Cluster::new().await;
@@ -623,7 +611,6 @@ async fn only_an_operator_replaces_unreadable_settings() {
     assert_eq!(json!(*cache.settings(&tenant(), &pack()).unwrap().unwrap()), json!({"a": "1"}));
 }
 
-// ACC-19
 #[tokio::test]
 async fn only_an_operator_replaces_unreadable_schedule_overrides() {
     let cluster = Cluster::new().await;
@@ -654,7 +641,6 @@ async fn only_an_operator_replaces_unreadable_schedule_overrides() {
     assert_eq!(cache.schedule_override(&id, None).every_seconds, Some(60));
 }
 
-// CRD-2, TEN-2
 #[tokio::test]
 async fn rekey_covers_secrets_and_tolerates_a_concurrent_removal() {
     let (cluster, name) = (Cluster::new().await, "signing".parse().unwrap());
@@ -674,7 +660,6 @@ async fn rekey_covers_secrets_and_tolerates_a_concurrent_removal() {
     assert!(stored.len() == 1 && !stored[0].document.contains(TOKEN));
 }
 
-// TEN-3
 #[tokio::test]
 async fn only_the_owner_gets_access_to_its_destination() {
     let mut cluster = Cluster::new().await;
@@ -683,7 +668,6 @@ async fn only_the_owner_gets_access_to_its_destination() {
     assert_eq!(cluster.header(), "destination `thief.hooks` belongs to another tenant");
 }
 
-// TL-12
 #[tokio::test]
 async fn token_from_a_clock_that_was_ahead_is_replaced() {
     let token = |name| reply(200, &format!(r#"{{"access_token":"{name}","expires_in":3600}}"#));

@@ -151,7 +151,6 @@ mod tests {
         epochs.own.lock()[&LEASE.shard_epoch()].deadline.upgrade().unwrap().at.lock().as_secs()
     }
 
-    // TL-7
     #[test]
     fn lapsed_deadline_returns_only_with_the_lease() {
         let (epochs, _claim) = begin();
@@ -163,7 +162,6 @@ mod tests {
         assert_eq!(epochs.own().len(), 1, "a response can still be recorded");
     }
 
-    // TL-7
     #[test]
     fn epoch_ends_with_its_last_claim_and_wakes_the_heartbeat() {
         let (epochs, session) = begin();
@@ -174,7 +172,6 @@ mod tests {
         assert_eq!((epochs.live().len(), epochs.ended.notified().now_or_never()), (0, Some(())));
     }
 
-    // TL-16
     #[test]
     fn claim_that_never_settles_is_given_up_but_not_because_of_an_outage() {
         let (epochs, _claim) = begin();

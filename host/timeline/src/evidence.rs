@@ -283,7 +283,6 @@ mod tests {
         }
     }
 
-    // WRK-3, DRR-5
     #[tokio::test]
     async fn unstored_windows_are_kept_and_stop_claims() {
         let fixture = Fixture::new().await;

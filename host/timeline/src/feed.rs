@@ -224,7 +224,6 @@ mod tests {
         }
     }
 
-    // WRK-1, DRR-2
     #[test]
     fn page_is_limited_by_bytes_but_never_empty() {
         let rows = [row(100), row(100), row(5_000), row(100)];

@@ -82,7 +82,6 @@ mod tests {
     use super::*;
     use crate::database::MemoryBudget;
 
-    // WRK-3
     #[test]
     fn backpressure_precedes_write_stall() {
         let files = |level0_files| IndexStats { level0_files, ..IndexStats::default() }.level();
@@ -101,7 +100,6 @@ mod tests {
         assert_eq!(IndexStats { is_stopped: true, ..IndexStats::default() }.level(), PressureLevel::Exhausted);
     }
 
-    // WRK-3
     #[test]
     fn pressure_tracks_compaction_backlog() {
         let dir = tempfile::tempdir().unwrap();

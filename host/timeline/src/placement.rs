@@ -343,7 +343,6 @@ mod tests {
         }
     }
 
-    // TL-7
     #[tokio::test]
     async fn each_cause_wakes_the_heartbeat_and_its_lease_holders() {
         let fixture = Fixture::new().await;
@@ -379,7 +378,6 @@ mod tests {
         }
     }
 
-    // TL-10
     #[tokio::test]
     async fn new_membership_wakes_the_shards_and_the_last_heartbeat_the_drain() {
         let fixture = Fixture::new().await;
@@ -401,7 +399,7 @@ mod tests {
         drain.finish();
     }
 
-    // TL-10
+    /// A database outage moves no shard between hosts that return from it together.
     #[test]
     fn host_waits_for_the_others_after_its_own_outage() {
         let mut grace = OutageGrace::default();

@@ -53,7 +53,6 @@ fn prune(path: &Path, prefix: &str) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    // TL-1
     #[test]
     fn retains_only_newest_quarantined_indexes() {
         let dir = tempfile::TempDir::new().unwrap();

@@ -140,7 +140,6 @@ mod tests {
         Position { at: Timestamp::from_millis(1), order, id: MessageId::from_bytes([0; 16]) }
     }
 
-    // TL-2
     #[test]
     fn queue_is_served_up_to_reconciled_position() {
         let (fresh, stale) = (LaneNumber(0), LaneNumber(1));

@@ -151,7 +151,6 @@ impl ShardStatus {
 mod tests {
     use super::*;
 
-    // RDY-7
     #[test]
     fn takeover_is_a_stall_only_if_it_lasts() {
         let status = ShardStatus::default();

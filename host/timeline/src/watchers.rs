@@ -67,7 +67,6 @@ mod tests {
         (receiver, starts)
     }
 
-    // WRK-1
     #[tokio::test]
     async fn watcher_restarts_after_panic() {
         let (mut receiver, _) = spawn_panicking(PANICS_MAX - 1);
@@ -75,7 +74,6 @@ mod tests {
         assert_eq!(*receiver.borrow(), PANICS_MAX - 1);
     }
 
-    // WRK-1
     #[tokio::test]
     async fn repeated_panics_close_the_channel() {
         let (mut receiver, starts) = spawn_panicking(u32::MAX);

@@ -423,7 +423,6 @@ mod tests {
         }
     }
 
-    // SHR-6
     #[test]
     fn tenant_gets_its_share_beside_hundreds_of_calls() {
         for (cores, hostile_tenants, expected) in [(1, 1, 300), (2, 1, 600), (2, 3, 300), (4, 1, 600)] {
@@ -439,7 +438,6 @@ mod tests {
         }
     }
 
-    // SHR-6
     #[test]
     fn tenants_that_come_and_go_starve_nobody() {
         let mut calls = Calls::new(1);
@@ -460,7 +458,6 @@ mod tests {
         assert!(slices[0] + slices[1] >= 75 && slices[2..].iter().all(|slices| *slices >= 75), "{slices:?}");
     }
 
-    // SHR-6
     #[test]
     fn tenant_cannot_save_up_time() {
         let mut calls = Calls::new(4);
@@ -472,7 +469,6 @@ mod tests {
         assert!(busy.abs_diff(200) <= 4, "{busy} slices");
     }
 
-    // GST-2, SHR-6
     #[test]
     fn loops_leave_a_core_free_and_the_oldest_and_the_newest_share_the_rest() {
         let mut calls = Calls::new(2);
@@ -483,7 +479,6 @@ mod tests {
         assert_eq!(calls.run(100), [50, 0, 0, 0, 0, 0, 0, 0, 0, 0, 50]);
     }
 
-    // QCL-6, SHR-6
     #[test]
     fn loops_leave_slices_to_their_tenants_other_packs_and_classes() {
         for other in [caller("busy", "a", QueueClass::Interactive), caller("busy", "b", QueueClass::Bulk)] {
@@ -495,7 +490,6 @@ mod tests {
         }
     }
 
-    // GST-2
     #[tokio::test]
     async fn waiting_for_a_slice_spends_no_deadline_but_waiting_for_io_does() {
         let cores = Cores::new(1);

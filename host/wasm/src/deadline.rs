@@ -117,7 +117,6 @@ impl Drop for Pause<'_> {
 mod tests {
     use super::*;
 
-    // GST-2
     #[tokio::test]
     async fn overlapping_waits_postpone_each_shared_deadline_once() {
         let started_at = env::instant();

@@ -361,7 +361,6 @@ impl LogBudget {
 mod tests {
     use super::*;
 
-    // GST-3
     #[test]
     fn log_budget_truncates_at_char_boundary() {
         let mut budget = LogBudget::new(8);
@@ -374,7 +373,6 @@ mod tests {
         assert_eq!((budget.lines_truncated, budget.bytes_truncated), (4, 2 + 2 + 4));
     }
 
-    // GST-3
     #[test]
     fn empty_lines_consume_log_budget() {
         let mut budget = LogBudget::new(2);

@@ -139,7 +139,6 @@ pub(super) fn charge_fuel<State>(store: &mut StoreContextMut<'_, State>, fuel: u
 mod tests {
     use super::*;
 
-    // GST-3
     #[tokio::test]
     async fn limit_applies_to_sum_of_memories() {
         let mut limiter = MemoryLimiter::new(100);

@@ -274,7 +274,6 @@ mod tests {
         Charge::new(Arc::clone(budget), tenant.parse().unwrap(), pack.parse().unwrap(), 0)
     }
 
-    // GST-13
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn image_counts_once_it_can_have_been_written_to() {
@@ -299,7 +298,6 @@ mod tests {
         assert!(guest.private_bytes(10 * MIB) > before);
     }
 
-    // GST-13
     #[test]
     fn output_counts_until_its_last_copy_is_dropped() {
         let budget = MemoryBudget::new(1_000);
@@ -313,7 +311,6 @@ mod tests {
         assert_eq!(budget.executing_bytes(), 0);
     }
 
-    // GST-13, SHR-6
     #[test]
     fn pack_leaves_room_for_other_packs_and_tenants() {
         let budget = MemoryBudget::new(1_000);
@@ -327,7 +324,6 @@ mod tests {
         assert!(budget.state.lock().held.is_empty());
     }
 
-    // GST-13
     #[tokio::test]
     async fn one_guest_at_a_time_exceeds_the_budget() {
         let budget = MemoryBudget::new(100);
@@ -343,7 +339,6 @@ mod tests {
         assert_eq!(budget.executing_bytes(), 530);
     }
 
-    // GST-13
     #[tokio::test(start_paused = true)]
     async fn long_wait_is_no_failure_of_the_run() {
         let budget = MemoryBudget::new(100);
@@ -352,7 +347,7 @@ mod tests {
         assert_eq!(second.grow(500).await.unwrap_err().class, FailureClass::NotRun);
     }
 
-    // GST-13
+    /// One budget covers the memory of executing and resident guests.
     #[test]
     fn growth_evicts_resident_runs_instead_of_waiting() {
         let budget = MemoryBudget::new(100);
@@ -367,7 +362,6 @@ mod tests {
         assert_eq!((evictions.load(Ordering::Relaxed), budget.resident_bytes_max()), (1, 40));
     }
 
-    // GST-13
     #[tokio::test(start_paused = true)]
     async fn released_memory_wakes_a_guest_while_another_keeps_the_overdraft() {
         let budget = MemoryBudget::new(100);

@@ -132,7 +132,7 @@ fn shared_bytes(segment: &Data<'_>) -> u64 {
 mod tests {
     use super::*;
 
-    // GST-13
+    /// Memory that a resident guest shares with others is not counted against it.
     #[test]
     fn image_is_shared_only_above_what_a_slot_keeps() {
         let (across, above) = (KEPT_BYTES_MAX - 1, KEPT_BYTES_MAX + 100);

@@ -176,7 +176,7 @@ mod tests {
         Sequences::new(call, RandomSeed::new([7; 32]))
     }
 
-    // RND-1: the expected bytes are from Python's `hmac` module.
+    /// The expected bytes are from Python's `hmac` module.
     #[test]
     fn secure_bytes_never_change() {
         let mut run = sequences("run");
@@ -184,7 +184,6 @@ mod tests {
         assert_eq!(drawn, ["9036079c", "", "8d5d0bfb6eb19e391bdf7f8f5ad71b0a8aa65d6ae5fd40d83b0343f6d18eac5c8a508959"]);
     }
 
-    // RND-1
     #[test]
     fn secure_bytes_depend_on_the_export_but_not_on_the_other_sequence() {
         let first = sequences("run").secure_bytes(16);
@@ -196,7 +195,6 @@ mod tests {
         assert_eq!(Sequences::without_secret("encode-read", [1; 32]).secure_bytes(16), None);
     }
 
-    // RND-1, STP-14
     #[test]
     fn seed_depends_on_the_key_the_identity_and_the_timer_but_on_no_time() {
         let seeds = |millis| {
@@ -223,7 +221,6 @@ mod tests {
         assert_eq!(seeds(1), seeds(2));
     }
 
-    // STP-14
     #[test]
     fn each_run_and_each_replay_has_its_own_keys() {
         assert_changes_matter(
@@ -237,7 +234,6 @@ mod tests {
         );
     }
 
-    // RND-1
     #[test]
     fn numbers_depend_on_the_seed_the_export_and_the_position() {
         let mut run = sequences("run");

@@ -132,7 +132,6 @@ mod tests {
     use super::*;
     use crate::contract::steps::{RecordRange, RecordWrite};
 
-    // APP-31
     #[test]
     fn sync_is_open_only_while_it_changes_its_table() {
         let get = |key: &str| Step::GetRecords(vec![key.to_owned()]);

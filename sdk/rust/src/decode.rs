@@ -212,7 +212,6 @@ mod tests {
         }
     }
 
-    // OBS-3
     #[test]
     fn error_names_the_field_but_no_key_that_may_be_data() {
         #[derive(Debug, serde::Deserialize)]

@@ -145,7 +145,6 @@ mod tests {
         }
     }
 
-    // OBS-3
     #[test]
     fn json_errors_do_not_quote_body() {
         assert!(parse_error("{}").contains("missing field `secret` at line 1 column 2"));

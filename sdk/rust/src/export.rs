@@ -209,7 +209,6 @@ mod tests {
 
     use super::*;
 
-    // SLP-1
     #[test]
     fn delays_are_rounded_up() {
         assert!(matches!(Due::After(Duration::from_micros(1_001)).into(), wire::Due::After(2)));

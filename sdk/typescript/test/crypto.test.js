@@ -14,7 +14,6 @@ function content() {
   return bytes;
 }
 
-// GST-9
 test("input of any size can be hashed, at once or in parts", async () => {
   const bytes = content();
   assert.equal(Buffer.from(await crypto.subtle.digest("SHA-256", bytes)).toString("hex"), SHA256);

@@ -72,7 +72,6 @@ test("parsed objects with the same keys are independent", () => {
   assert.equal(JSON.stringify(items), '[{"b":2},{"a":1,"b":2},{"a":1,"b":2,"c":3},{"a":1,"b":4}]');
 });
 
-// GST-8
 test("a body keeps its large integers, and must be UTF-8 to take the fast path", async () => {
   const text = "[9007199254740991,9007199254740992,-18446744073709551617,9007199254740992.0,1e20]";
   assert.deepEqual(decodePlainJson(encode(text)), [2 ** 53 - 1, 2n ** 53n, -(2n ** 64n) - 1n, 2 ** 53, 1e20]);
@@ -119,7 +118,6 @@ test("a cycle throws before its copies fill the memory", () => {
   assert.throws(() => JSON.stringify(cycle), /circular/);
 });
 
-// GST-8
 test("a large integer under a repeated key is exact", async () => {
   const exact = 2n ** 53n + 1n;
   // QuickJS looks up the keys of a small object and of a large one in different ways.
@@ -150,7 +148,6 @@ const RECURSIONS = [
   (depth) => nestArrays(depth).flat(Infinity),
 ];
 
-// GST-9
 test("data may be nested 1,000 levels deep, and much deeper data throws", async () => {
   for (const recurse of RECURSIONS) {
     recurse(1_000);
@@ -160,7 +157,6 @@ test("data may be nested 1,000 levels deep, and much deeper data throws", async 
   await assert.rejects(new Response(nest(20_000)).json(), RangeError);
 });
 
-// GST-9
 test("the levels of JSON that is written within other JSON add up", () => {
   const endless = () => JSON.stringify(nestArrays(900), (_, value) => (value.length === 0 ? endless() : value));
   assert.throws(endless, RangeError);

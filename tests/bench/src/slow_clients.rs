@@ -1,4 +1,4 @@
-//! `forebay-bench slow-clients`: latency of signed webhooks while thousands of connections stall (ADM-8).
+//! `forebay-bench slow-clients`: latency of signed webhooks while thousands of connections stall.
 //!
 //! All clients share one address, as they do behind a proxy. Hostile ones reconnect as soon as they are disconnected.
 

@@ -1,4 +1,4 @@
-//! `forebay-bench tenant-scale`: the cost of many tenants, and what remains after their deletion (TEN-7, TEN-9).
+//! `forebay-bench tenant-scale`: the cost of many tenants, and what remains after their deletion.
 //!
 //! Each tenant has a secret, a destination, one delivered message and one that is due tomorrow. Allocators and caches
 //! keep freed memory, so `--rounds` repeats the cycle with new names: a leak shows as continued growth.

@@ -1,6 +1,6 @@
 //! The checker, which gives the verdict on a chaos test or a simulation. It compares the history (the log of what the
-//! test's clients and its receiver observed) with `docs/contract.md`. It shares no code with the host and never queries
-//! one.
+//! test's clients and its receiver observed) with `docs/guarantees.md`. It shares no code with the host and never
+//! queries one.
 //!
 //! An *operation* is a client's request, such as a webhook, and a *stream* is one client's sequence of them. An
 //! *effect* is a request that an operation makes a host send to the receiver: a message, a step, or the *report* that a
@@ -8,6 +8,9 @@
 //!
 //! Delivery is at least once, so the checker acts like a receiver that deduplicates: an effect takes place when it is
 //! first accepted, and a repetition must be identical. The exception is a [write that is not safe to repeat](writes).
+//!
+//! Only an asynchronous failover may lose anything. The driver records what the standby lacks before it promotes it.
+//! The checker judges the history without those parts, and relaxes no rule for what happens afterwards.
 
 mod compensation;
 mod excuses;
@@ -174,37 +177,6 @@ pub(crate) enum Violation {
     TurnedAway,
 }
 
-impl Violation {
-    /// Returns the clauses of the contract of which at least one is broken.
-    fn clauses(self) -> &'static str {
-        match self {
-            Self::Lost => "ADM-3, TL-2, TL-6, SIG-3, CAN-1, STP-12, REC-1",
-            Self::Early => "TL-3, SLP-1",
-            Self::OutOfOrder => "CLM-3, COA-1, LAN-4, STP-15, CHD-4",
-            Self::SentAfterCancel => "TL-5, TMR-2, CAN-1",
-            Self::Duplicated => "ADM-5, STP-4, STP-14, TMR-3, SIG-1, CHD-1, CHD-4, RPL-1, REC-1",
-            Self::KeyChanged => "STP-14",
-            Self::Resent | Self::UnsafeRepeat => "STP-4",
-            Self::WrongState => "STT-1",
-            Self::WrongAnswer => "STP-3, CHD-4",
-            Self::WrongCode => "GEN-1, GEN-2",
-            Self::WrongTimeout => "SLP-2",
-            Self::Diverged => "STP-10, STP-12",
-            Self::Phantom => "ADM-5, CAN-1",
-            Self::SilentStall => "RDY-7",
-            Self::WrongReport => "REW-4",
-            Self::NotHeld => "REW-10",
-            Self::Malfunction | Self::Degraded => "RDY-5",
-            Self::TurnedAway => "PRG-1, RDY-5",
-            Self::OverLimit => "ADM-1, SCH-6, QCL-6, PRS-2, LAN-1, SHR-2",
-            Self::NotDurable => "ADM-3, SCH-4, TL-6, STP-10",
-            Self::Stalled => "PRG-1, DRR-3",
-            Self::LateRetry | Self::FailedRun => "PRG-2, LAN-5, HTP-5, CRD-23, CRD-24",
-            Self::Repeated => "PRG-2, TL-7, TL-16, STP-4",
-        }
-    }
-}
-
 /// An effect's identity.
 type EffectId = (OperationId, Cause);
 
@@ -296,7 +268,7 @@ impl Requirements {
 }
 
 /// The clock that decides when something is due. Hosts follow a small change of it, and also a large one during which
-/// they start (TL-14).
+/// they start.
 #[derive(Default)]
 struct TrustedClock {
     jumped_by: Option<FaultKind>,
@@ -392,10 +364,10 @@ impl Checker {
         gaps
     }
 
-    /// Describes each kind of violation, with the clauses that it breaks and its first examples.
+    /// Describes each kind of violation, with its first examples.
     pub(crate) fn findings(&self) -> BTreeMap<Violation, String> {
         let describe = |(violation, examples): (&Violation, &Vec<String>)| {
-            let heading = format!("violation: {violation:?} ({}), against {}", examples.len(), violation.clauses());
+            let heading = format!("violation: {violation:?} ({})", examples.len());
             let examples = examples.iter().take(EXAMPLES_MAX);
             (*violation, examples.fold(heading, |text, example| format!("{text}\n  {example}")))
         };

@@ -5,6 +5,10 @@
 //!
 //! No other fault overlaps a change, because the checker would blame the waits on that fault. A violation does not end
 //! the sequence, so that the summary has the longest wait of every change.
+//!
+//! Three hosts with default leases serve calls of 0.2 to 90 s, with a shutdown timeout of 100 s. A load balancer
+//! follows `/readyz`, and drops a host one second before its SIGTERM. No accepted request may be repeated. No webhook
+//! may be refused and no canary delayed, except while the database is away and for 10 s afterwards.
 
 use std::sync::Arc;
 use std::time::Duration;

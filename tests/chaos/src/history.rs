@@ -589,13 +589,13 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    /// Returns `true` for a jump of a clock that a running host does not follow (TL-14).
+    /// Returns `true` for a jump of a clock that a running host does not follow.
     pub(crate) fn is_large_step(&self) -> bool {
         self.jump_ms.abs() > 2_000
     }
 }
 
-/// See `docs/reference/reliability.md` for each fault and its evidence.
+/// A kind of fault. An injected one counts only once there is evidence that it took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FaultKind {
@@ -707,7 +707,7 @@ impl Engine {
         kinds
     }
 
-    /// Returns the fault that steps the clock which decides when a message is due (TL-3).
+    /// Returns the fault that steps the clock which decides when a message is due.
     pub(crate) fn trusted_clock_jump(self) -> FaultKind {
         if self == Self::Sqlite { FaultKind::ClockJump } else { FaultKind::DatabaseClockJump }
     }

@@ -3,7 +3,21 @@
 //!
 //! The [`workload`] (clients), the [`receiver`] (the server that the hosts send to) and the [`faults`] write a
 //! [`history`] of what they do and see. The verdict comes from [`check`], which reads only that file. The test binary
-//! runs the same parts against a simulated host: see `simulation`, and `docs/reference/reliability.md`.
+//! runs the same parts against a simulated host: see `simulation`.
+//!
+//! Up to seven faults overlap, and one counts only if there is evidence that it took effect, such as a write that
+//! failed with `ENOSPC`. At intervals, the hosts get 90 seconds to deliver everything and become ready, without a
+//! restart. On a single database server, the full campaign ends with the planned changes of [`deploy`].
+//!
+//! The campaign has these limits:
+//!
+//! - Leases are shorter than by default, so hosts on an overloaded machine can keep losing them, or fall a minute
+//!   behind. On two cores, run Galera, MySQL and OceanBase alone.
+//! - Random faults follow each other so closely that they excuse most waits and repetitions. Planned changes and the
+//!   simulated outages test progress without them.
+//! - The short form uses unoptimized hosts, allows five times as long for progress, and has calls of at most 5 s.
+//! - Hosts accept a clock jump after 5 s, so a jump of the database's clock may make messages due early.
+//! - A full disk fails only the writes that grow a file, and the reported free space does not change.
 
 mod balancer;
 mod canaries;

@@ -9,8 +9,20 @@
 //! ```
 //!
 //! The workload, the receiver and the checker of the history are those of the campaigns with real processes. This is
-//! part of a test binary because it needs tokio's paused clock, which must stay out of the release binary. See
-//! `docs/reference/reliability.md`.
+//! part of a test binary because it needs tokio's paused clock, which must stay out of the release binary.
+//!
+//! After each poll of a task, the monitor checks that no concurrency limit is exceeded, and that nothing was
+//! acknowledged or sent before its cause was synced. A search fails if it never reaches some fault, feature or rare
+//! branch. One in five seeds simulates an outage of an API instead of the host's faults.
+//!
+//! The simulation does not cover:
+//!
+//! - Several hosts, or a host that is idle for days.
+//! - TypeScript, blobs, SQL destinations, TLS, DNS and limits on bytes.
+//! - Credentials, or steps whose attempts time out, in combination with faults of the host.
+//! - The loss of unsynced writes outside the logs of SQLite and RocksDB.
+//! - A crash or a guest's preemption in the middle of one poll, or a rewind under a running host.
+//! - A restart during a clock jump of more than 2 s, because a starting host believes the clock.
 
 mod allocations;
 mod allocator;
@@ -103,7 +115,6 @@ async fn command() -> anyhow::Result<()> {
 mod slow {
     use super::*;
 
-    // ADM-1, ADM-3, ADM-5, CLM-3, LAN-1, LAN-4, PRS-2, SCH-6, STP-10, TL-6
     #[test]
     fn ordinary_seeds_break_no_rule() -> anyhow::Result<()> {
         let ordinary = seeds(|scenario| !scenario.lasts_days).take(SEEDS);
@@ -113,7 +124,7 @@ mod slow {
         Ok(())
     }
 
-    // STP-14, REW-10
+    /// After a rewind, an identical request or message of the same run has the same idempotency key.
     #[test]
     fn request_keeps_its_key_after_a_rewind() -> anyhow::Result<()> {
         // Other faults and families would multiply the cost of each seed. The ordinary seeds combine them with rewinds.
@@ -128,7 +139,6 @@ mod slow {
         bail!("no seed has repeated a request after a rewind")
     }
 
-    // STP-4
     #[test]
     fn api_that_ignores_keys_sees_no_write_twice() -> anyhow::Result<()> {
         let is_suitable = |scenario: &Scenario| {
@@ -143,7 +153,6 @@ mod slow {
         bail!("no seed has held a write that was carried out")
     }
 
-    // CAN-3, LAN-5, RET-1, RET-6, SLP-1
     #[test]
     fn days_pass_without_loss() -> anyhow::Result<()> {
         let long = seeds(|scenario| scenario.lasts_days && scenario.rounds.len() == 1);

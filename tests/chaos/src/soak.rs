@@ -3,6 +3,10 @@
 //!
 //! The checker verifies the history as it does under faults. In addition, what [`measure`] records must stay within
 //! the limits of [`samples`]. The driver keeps only the last minutes of the history in memory.
+//!
+//! The time is divided into six windows, and the last is compared with the third, so a soak of a few minutes is still
+//! warming up and may fail. The driver backdates finished rows for retention, but the audit log and the generations
+//! keep growing. Database servers keep their data on tmpfs.
 
 mod clients;
 mod measure;

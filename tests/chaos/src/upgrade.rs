@@ -4,6 +4,9 @@
 //! After each replacement, every host must accept webhooks, run flows and deliver messages before the next one begins.
 //! With several hosts, that shows both binaries at work in the same period. The first host of the next binary migrates
 //! the schema, and the rollback keeps it.
+//!
+//! Without `PREVIOUS`, the next release is this source with `next-release.patch`, which raises the versions and adds a
+//! column, an index and a table. No faults are injected, and the tables are small.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -32,7 +32,6 @@ async fn cancel(harness: &Harness, message: &Value) -> anyhow::Result<StatusCode
     Ok(harness.admin().post(&format!("/api/v1/messages/{id}/cancel"), json!({})).await?.status)
 }
 
-// CLM-7, RPL-1
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_action_is_retried_or_dead_lettered() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["hostile"]).await?;
@@ -79,7 +78,6 @@ const ACTIONS_PER_RUN: u64 = 40;
 mod smoke {
     use super::*;
 
-    // TL-4, TL-5, CLM-4
     #[tokio::test(flavor = "multi_thread")]
     async fn action_is_applied_when_due_unless_cancelled() -> anyhow::Result<()> {
         const HOUR_MS: u64 = 3_600_000;
@@ -133,7 +131,6 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // TL-2, TL-4, TL-6
     #[tokio::test(flavor = "multi_thread")]
     async fn actions_are_applied_once_across_crashes() -> anyhow::Result<()> {
         let mut harness = Harness::start(&["hello"]).await?;

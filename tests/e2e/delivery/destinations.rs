@@ -74,7 +74,7 @@ async fn defaults_are_not_shown_as_values_that_mean_something_else() -> anyhow::
     Ok(())
 }
 
-// LAN-6, OBS-4
+/// Messages to an unknown destination stay visible, are not lost and consume no attempts.
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     let mut harness = Harness::prepare_without_destinations(&["github"]).await?;
@@ -147,7 +147,6 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     Ok(())
 }
 
-// LAN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_destination_is_read_only() -> anyhow::Result<()> {
     let harness = Harness::start(&["github"]).await?;
@@ -163,7 +162,6 @@ async fn configured_destination_is_read_only() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // LAN-5
     #[tokio::test(flavor = "multi_thread")]
     async fn attempt_log_shows_404_and_recovery() -> anyhow::Result<()> {
         let harness = Harness::start(&["github"]).await?;

@@ -50,7 +50,6 @@ async fn https_delivery_is_tunnelled_through_egress_proxy() -> anyhow::Result<()
     Ok(())
 }
 
-// SQL-3
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn machines_authorities_count_for_destinations_and_the_database() -> anyhow::Result<()> {

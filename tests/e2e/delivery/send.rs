@@ -52,7 +52,6 @@ pub(crate) fn assert_overload(response: &HttpResponse, status: u16, code: &str) 
     assert!((1..=30).contains(&response.headers["retry-after"].to_str().unwrap().parse::<u8>().unwrap()));
 }
 
-// SND-1
 #[tokio::test(flavor = "multi_thread")]
 async fn cli_sends_exact_bodies_in_order() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
@@ -99,7 +98,6 @@ async fn json_files_and_request_bodies_may_have_a_byte_order_mark() -> anyhow::R
     Ok(())
 }
 
-// SND-1
 #[tokio::test(flavor = "multi_thread")]
 async fn webhook_id_of_a_message_without_a_key_names_its_tenant() -> anyhow::Result<()> {
     let harness = Harness::start(&[]).await?;
@@ -109,7 +107,7 @@ async fn webhook_id_of_a_message_without_a_key_names_its_tenant() -> anyhow::Res
     Ok(())
 }
 
-// LAN-4, LAN-7
+/// Messages with the same ordering key are in order unless their destination has `ordering = "none"`.
 #[tokio::test(flavor = "multi_thread")]
 async fn keyed_messages_are_in_order_by_default_and_block_no_others() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
@@ -128,7 +126,7 @@ async fn keyed_messages_are_in_order_by_default_and_block_no_others() -> anyhow:
     Ok(())
 }
 
-// SND-1, SND-2
+/// A send is stored completely and in order, or not at all.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_bad_message_rejects_its_batch() -> anyhow::Result<()> {
     let harness = Harness::start_with(&[], "[intake]\nbody_max_mib = 1").await?;
@@ -161,7 +159,6 @@ async fn one_bad_message_rejects_its_batch() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SND-3, WRK-3
 #[tokio::test(flavor = "multi_thread")]
 async fn senders_get_only_spare_file_descriptors() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "[intake]\ndeadline_ms = 300_000").await?;
@@ -177,7 +174,8 @@ async fn senders_get_only_spare_file_descriptors() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SND-2, SND-3
+/// Overload returns `429` or `503` with `Retry-After`. Sends use neither the budget of webhooks nor that of another
+/// tenant.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
     // Sends get 32 MiB.
@@ -209,7 +207,8 @@ async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SND-2, SND-4
+/// Within a tenant, sends with the same idempotency key store their messages only once, on any number of hosts, and
+/// return the original IDs. A send to a message type reaches every subscription that any host has acknowledged.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_agree_on_keys_and_subscriptions() -> anyhow::Result<()> {
@@ -238,7 +237,6 @@ async fn hosts_agree_on_keys_and_subscriptions() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SND-2, SND-4
 #[tokio::test(flavor = "multi_thread")]
 async fn type_reaches_only_the_tenants_subscribers() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
@@ -264,7 +262,7 @@ async fn type_reaches_only_the_tenants_subscribers() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // SND-1, SND-2
+    /// The `202` of a send follows a durable commit.
     #[tokio::test(flavor = "multi_thread")]
     async fn scheduled_messages_survive_a_kill_and_can_be_changed() -> anyhow::Result<()> {
         let mut harness = Harness::start(&[]).await?;

@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 40;
 /// Long enough for concurrent queries to overlap.
 const LATENCY: Duration = Duration::from_millis(30);
 
-// TL-8, TL-9, DRR-5
+/// Once a message is committed, the shard's owner needs at most eight database round trips to send it.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::Result<()> {

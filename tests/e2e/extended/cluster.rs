@@ -89,7 +89,6 @@ impl Cluster {
     }
 }
 
-// ADM-3, CLM-1, CLM-3, CLM-5, CLM-6, TL-3, TL-5, TL-6, TL-7
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_loses_nothing_under_random_faults() -> anyhow::Result<()> {

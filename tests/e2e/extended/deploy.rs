@@ -193,7 +193,7 @@ async fn host_starts_from_the_compose_file() -> anyhow::Result<()> {
     for (name, value) in environment.iter().filter(|(_, value)| !value.is_null()) {
         sandbox.set(name, text(value));
     }
-    // BLB-8: copies of the service share this volume.
+    // Copies of the service share this volume.
     let objects = items(&service["volumes"]).find(|volume| volume["source"] == "objects").context("no volume")?;
     assert_eq!(objects["target"], environment["FOREBAY_OBJECTS_LOCATION"]);
     assert!(fs::read_to_string(artifact("Containerfile"))?.contains(text(&objects["target"])), "root would own it");
@@ -262,7 +262,6 @@ async fn host_starts_from_the_chart() -> anyhow::Result<()> {
     start_pod(&helm, "ci/cluster-values.yaml", &database, "https").await?.assert_accepts_webhook_over_tls().await
 }
 
-// BLB-8
 #[tokio::test]
 #[ignore = "needs deployment"]
 async fn chart_needs_a_shared_object_store_for_several_hosts() -> anyhow::Result<()> {

@@ -65,7 +65,7 @@ async fn wait_until_unused(cluster: &Cluster, node: usize) -> anyhow::Result<()>
     Ok(())
 }
 
-// SQL-4
+/// A host reads and writes only on a writable primary, whatever the privileges of its database user.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs mariadb"]
 async fn privileged_host_leaves_a_read_only_mariadb() -> anyhow::Result<()> {
@@ -79,7 +79,8 @@ async fn privileged_host_leaves_a_read_only_mariadb() -> anyhow::Result<()> {
     wait_until_unused(&cluster, 0).await
 }
 
-// SQL-4
+/// Once the URL leads to another primary, all connections leave the former one within seconds, even if the host is idle
+/// or that server still accepts writes.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn idle_host_leaves_a_primary_that_stays_writable() -> anyhow::Result<()> {
@@ -95,7 +96,7 @@ async fn idle_host_leaves_a_primary_that_stays_writable() -> anyhow::Result<()> 
     Ok(())
 }
 
-// SQL-4: the pooler keeps its connections to the former primary, and offers them to any client.
+/// The pooler keeps its connections to the former primary, and offers them to any client.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs pgbouncer postgres"]
 async fn host_follows_a_switchover_behind_a_pooler() -> anyhow::Result<()> {
@@ -108,7 +109,8 @@ async fn host_follows_a_switchover_behind_a_pooler() -> anyhow::Result<()> {
     wait_until_unused(&cluster, 0).await
 }
 
-// SQL-4, SQL-5
+/// A database URL may list several servers, as in libpq. Every command uses the first of their addresses that is a
+/// writable primary, and skips an address that hangs.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn host_list_skips_a_hanging_server_and_a_standby() -> anyhow::Result<()> {
@@ -139,7 +141,6 @@ async fn hosts_share_one_writer_node(topology: Topology) -> anyhow::Result<()> {
     let first = start(&cluster.multi_host_url()).await?;
     send(&first, 0..5).await?;
 
-    // RDY-8
     let name = if topology == Topology::Galera { "Galera sends each commit to all 3" } else { "Group Replication" };
     assert_replication(&cluster.node_url(0), "ok", name).await?;
 
@@ -161,14 +162,15 @@ async fn hosts_share_one_writer_node(topology: Topology) -> anyhow::Result<()> {
     send(&second, 15..20).await
 }
 
-// SQL-6
+/// On Galera and Group Replication, Forebay commits its transactions on one node at a time. A host or `doctor` that
+/// reaches only another node is refused. If the node in use is lost, hosts continue without an operator, on a node that
+/// has applied everything that they acknowledged.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs galera mariadb"]
 async fn galera_has_one_writer_node_and_survives_its_loss() -> anyhow::Result<()> {
     hosts_share_one_writer_node(Topology::Galera).await
 }
 
-// SQL-6
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs mysql"]
 async fn multi_primary_group_has_one_writer_node_and_survives_its_loss() -> anyhow::Result<()> {
@@ -179,7 +181,6 @@ async fn multi_primary_group_has_one_writer_node_and_survives_its_loss() -> anyh
 mod campaign {
     use super::*;
 
-    // SQL-6
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs mysql"]
     async fn host_follows_the_elections_of_a_single_primary_group() -> anyhow::Result<()> {
@@ -198,7 +199,6 @@ mod campaign {
         Ok(())
     }
 
-    // SQL-4, SQL-6
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs galera mariadb"]
     async fn host_follows_a_proxy_to_another_writable_galera_node() -> anyhow::Result<()> {

@@ -129,7 +129,6 @@ fn add_pack(harness: &mut Harness, name: &str, edit: impl FnOnce(String) -> Stri
     Ok(())
 }
 
-// ADM-7
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors"]
 async fn json_and_form_hooks_are_stored() -> anyhow::Result<()> {
@@ -210,7 +209,6 @@ async fn wait_for_webhook(harness: &Harness, commit: &str) -> anyhow::Result<()>
 }
 
 /// Opens `FOREBAY_PULL_REQUESTS` pull requests (default 2) and pushes to each, killing the host after every webhook.
-// STP-4, STT-1, TMR-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors"]
 async fn bot_and_poller_survive_kills() -> anyhow::Result<()> {

@@ -23,7 +23,6 @@ const UPTIME_MS: std::ops::Range<u64> = 50..1_200;
 /// Concurrent providers.
 const CLIENTS: usize = 4;
 
-// ADM-3, ADM-5, CLM-3, CLM-5, TL-2, TL-3, TL-6
 #[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_crashes_on_shared_database_preserve_delivery_guarantees() -> anyhow::Result<()> {

@@ -43,7 +43,6 @@ async fn deliver(harness: &Harness, id: &str) -> anyhow::Result<StatusCode> {
     Ok(response.status)
 }
 
-// ADM-2, ADM-3
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_rejects_deliveries_and_recovers() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;

@@ -44,7 +44,7 @@ async fn check_exit(cluster: &mut Cluster, host: &str, code: i32) -> anyhow::Res
     Ok(())
 }
 
-// TL-4, TL-7, LAN-2, LAN-4, LAN-9, PRG-1, PRG-2, STP-15
+/// When a host stops or joins, no request that ends within the shutdown timeout is repeated.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_host_gives_its_shards_away_and_finishes_its_calls() -> anyhow::Result<()> {
@@ -69,7 +69,7 @@ async fn stop_one_of_two_hosts(call_time: Duration) -> anyhow::Result<()> {
     start_on(&create_database_url(), &[LONG_SHUTDOWN, LONG_LEASE]).await?.run(scenario).await
 }
 
-// TL-4, TL-7, TL-13, LAN-2, LAN-4, LAN-9, PRG-1, PRG-2, STP-15, STP-17
+/// An attempt belongs to the host that admitted it, so a shard can move without waiting for its attempts.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn shard_moves_to_a_joining_host_and_back_during_its_calls() -> anyhow::Result<()> {
@@ -88,7 +88,6 @@ async fn shard_moves_to_a_joining_host_and_back_during_its_calls() -> anyhow::Re
     start_on(&create_database_url(), &[LONG_SHUTDOWN, LONG_LEASE]).await?.run(scenario).await
 }
 
-// TL-6, TL-7, TL-10, LAN-4, LAN-9, STP-4
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_of_a_stopping_host_are_recovered_only_once_it_is_killed() -> anyhow::Result<()> {
@@ -109,7 +108,7 @@ async fn calls_of_a_stopping_host_are_recovered_only_once_it_is_killed() -> anyh
     start_on(&create_database_url(), &[LONG_SHUTDOWN]).await?.run(scenario).await
 }
 
-// TL-6, TL-7, TL-10, TL-13, LAN-4, LAN-9, STP-4
+/// A host never changes an attempt that has been recovered, except that its response ends a hold.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn host_frozen_during_a_handover_changes_nothing_that_was_recovered() -> anyhow::Result<()> {
@@ -132,7 +131,6 @@ async fn host_frozen_during_a_handover_changes_nothing_that_was_recovered() -> a
     start_on(&create_database_url(), &[]).await?.run(scenario).await
 }
 
-// TL-6, TL-7, TL-10
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_outlast_the_shutdown_timeout_are_recovered_before_their_deadline() -> anyhow::Result<()> {
@@ -149,7 +147,6 @@ async fn calls_that_outlast_the_shutdown_timeout_are_recovered_before_their_dead
     start_on(&create_database_url(), &["shutdown.timeout_seconds = 2"]).await?.run(scenario).await
 }
 
-// TL-6, TL-7, REW-1, REW-2
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rewind_during_a_handover_ends_the_attempts_of_a_live_host() -> anyhow::Result<()> {
@@ -181,14 +178,12 @@ async fn rewind_during_a_handover_ends_the_attempts_of_a_live_host() -> anyhow::
     start_on(&url, &[]).await?.run(scenario).await
 }
 
-// TL-4, TL-7, STP-3
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn only_host_keeps_its_responses_through_a_database_outage() -> anyhow::Result<()> {
     interrupt_database(&[], OUTAGE).await
 }
 
-// TL-4, TL-7, TL-10, STP-3
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn two_hosts_keep_their_responses_through_a_database_outage() -> anyhow::Result<()> {
@@ -222,7 +217,6 @@ async fn interrupt_database(other_hosts: &[&'static str], outage: Duration) -> a
     start_on(&url, &[]).await?.run(scenario).await
 }
 
-// TL-7, PRG-2, STP-4
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_on_sqlite_repeats_no_call_that_ends_within_the_timeout() -> anyhow::Result<()> {
     restart_only_host(Duration::from_secs(2)).await
@@ -251,7 +245,6 @@ mod extended {
 
     const OVER_A_MINUTE: Duration = Duration::from_secs(75);
 
-    // TL-7
     #[apply(only_postgres)]
     #[tokio::test(flavor = "multi_thread")]
     async fn stopping_host_waits_for_as_long_as_its_timeout_allows() -> anyhow::Result<()> {
@@ -259,7 +252,6 @@ mod extended {
         Ok(())
     }
 
-    // TL-7, TL-10
     #[apply(only_postgres)]
     #[tokio::test(flavor = "multi_thread")]
     async fn responses_are_kept_through_a_long_database_outage() -> anyhow::Result<()> {

@@ -60,7 +60,6 @@ pub(crate) async fn run_on_database(name: &str, url: &str) -> anyhow::Result<(bo
     Ok((output.status.success(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
 
-// MIG-1
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn four_hosts_start_together_on_empty_database() -> anyhow::Result<()> {
@@ -73,7 +72,7 @@ async fn four_hosts_start_together_on_empty_database() -> anyhow::Result<()> {
     assert_recovered(&first, 4).await
 }
 
-// RDY-7: the server answers probes and accepts events, but rejects every finish.
+/// The server answers probes and accepts events, but rejects every finish. Such a stall is never silent.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_finishes_reach_log_metrics_and_readiness() -> anyhow::Result<()> {
@@ -94,7 +93,8 @@ async fn failing_finishes_reach_log_metrics_and_readiness() -> anyhow::Result<()
 mod extended {
     use super::*;
 
-    // RDY-5, RDY-6, SQL-7: one test, because starting a server is expensive.
+    /// A host recovers without a restart, as long as the failover loses no commit. `forebay doctor` names the server's
+    /// settings that can lose acknowledged events. This is one test, because starting a server is expensive.
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn host_survives_dropped_connections_read_only_server_and_failover() -> anyhow::Result<()> {

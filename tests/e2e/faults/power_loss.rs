@@ -4,6 +4,10 @@
 //! cut at any earlier moment would have left, so many more of those are checked without a restart.
 //!
 //! `make campaign NAME=power-loss` runs more rounds.
+//!
+//! A preloaded library records the host's writes, syncs, `202` responses and outgoing requests in one sequence. A cut
+//! keeps the synced writes, and none or a random subset of the other sectors. Creating, renaming and deleting a file
+//! count as durable at once, so a missing sync of a directory goes unnoticed.
 
 mod steps;
 
@@ -50,7 +54,6 @@ enum Moment {
     Other,
 }
 
-// ADM-3, TL-2, TL-3, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_events_survive_power_loss() -> anyhow::Result<()> {
     let seed = seed();

@@ -174,7 +174,6 @@ async fn set_crm(host: &Harness, path: &str) -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // REW-3, REW-4, REW-10
     #[tokio::test(flavor = "multi_thread")]
     async fn sqlite_file_is_replaced_by_a_copy_with_the_same_epoch_and_position() -> anyhow::Result<()> {
         let mut host = start(&Arc::new(Sink::start().await?), None).await?;
@@ -209,7 +208,9 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // REW-1, REW-2, REW-4, REW-6
+    /// Once the database has lost a commit that a running host made or derived state from, no write of that host
+    /// commits until the host has discarded its state. This is true even if its connections stay open, and even if new
+    /// writes have advanced beyond the old epochs, positions and versions.
     #[apply(replicated_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn running_and_frozen_hosts_survive_the_promotion_of_a_lagging_replica() -> anyhow::Result<()> {
@@ -244,7 +245,7 @@ mod extended {
         Ok(())
     }
 
-    // REW-3, REW-4
+    /// An index that was derived from a lost commit is never used.
     #[apply(replicated_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn killed_host_returns_after_another_has_passed_its_position_in_a_restored_database() -> anyhow::Result<()> {
@@ -268,7 +269,8 @@ mod extended {
         Ok(())
     }
 
-    // REW-7, REW-8
+    /// Without a file, `forebay restore` records a rewind for a database that other tools have restored, unless a host
+    /// is running on it. During the hold, hosts accept messages but deliver none.
     #[apply(replicated_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn new_hosts_start_held_on_a_restored_server() -> anyhow::Result<()> {
@@ -305,7 +307,9 @@ mod extended {
         assert_interval(&second, lost).await
     }
 
-    // REW-1, REW-2: no connection is closed, and the server keeps its identity.
+    /// A host notices the loss, and replaces everything that it derived from the database, although no connection is
+    /// closed and the server keeps its identity. What survived, and what is acknowledged afterwards, is delivered in
+    /// order.
     #[apply(dumped_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn running_host_survives_a_dump_that_is_loaded_into_the_same_database() -> anyhow::Result<()> {
@@ -344,7 +348,6 @@ mod extended {
         Ok(())
     }
 
-    // REW-4
     #[apply(replicated_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn crashes_that_lose_no_commit_cause_no_rebuild() -> anyhow::Result<()> {

@@ -46,7 +46,9 @@ fn log(host: &Harness) -> anyhow::Result<String> {
     Ok(std::fs::read_to_string(&host.deployment.host.log)?)
 }
 
-// OBS-9: one test, because a stall takes ten seconds to show.
+/// Work that is due and has had no recorded reason to wait for 10 s is a stall. The host reports it in a metric, the
+/// log, readiness and `message show`, and tries to repair it. This is one test, because a stall takes ten seconds to
+/// show.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_stalls_are_reported() -> anyhow::Result<()> {
     let mut host = Harness::prepare(&["github"], "").await?;
@@ -70,7 +72,6 @@ async fn silent_stalls_are_reported() -> anyhow::Result<()> {
     Ok(())
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn unrecorded_ticks_and_unreclaimed_leases_are_overdue() -> anyhow::Result<()> {
     let mut host = Harness::prepare(&["github", "ledger"], "").await?;
@@ -86,7 +87,6 @@ async fn unrecorded_ticks_and_unreclaimed_leases_are_overdue() -> anyhow::Result
     host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="schedules"}"#, 2.0).await
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn reads_that_miss_a_commit_are_overdue() -> anyhow::Result<()> {
@@ -101,7 +101,6 @@ async fn reads_that_miss_a_commit_are_overdue() -> anyhow::Result<()> {
     host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="reads"}"#, 2.0).await
 }
 
-// TL-12
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_from_a_clock_that_was_ahead_is_sent_and_the_clock_is_named() -> anyhow::Result<()> {
     let mut host = Harness::start(&[]).await?;
@@ -128,7 +127,7 @@ async fn retry_from_a_clock_that_was_ahead_is_sent_and_the_clock_is_named() -> a
 mod smoke {
     use super::*;
 
-    // CLM-13
+    /// A host on SQLite cannot have peers, so the leases that it finds are its predecessor's.
     #[tokio::test(flavor = "multi_thread")]
     async fn restarted_host_does_not_wait_for_its_own_leases() -> anyhow::Result<()> {
         let mut host = Harness::prepare(&[], "").await?;

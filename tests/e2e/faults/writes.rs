@@ -172,7 +172,6 @@ async fn kill_during_calls(declaration: &str) -> anyhow::Result<(Api, Host, Host
     Ok((api, host, process))
 }
 
-// STP-4, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_holds_only_the_writes_in_flight() -> anyhow::Result<()> {
     let (api, host, _process) = kill_during_calls("").await?;
@@ -181,7 +180,6 @@ async fn kill_holds_only_the_writes_in_flight() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-4
 #[tokio::test(flavor = "multi_thread")]
 async fn error_after_the_effect_holds_the_write() -> anyhow::Result<()> {
     // The last API fails every request. The others would accept a repetition.
@@ -204,7 +202,6 @@ async fn error_after_the_effect_holds_the_write() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-4
 #[tokio::test(flavor = "multi_thread")]
 async fn same_faults_hold_nothing_at_an_api_that_is_declared_safe() -> anyhow::Result<()> {
     let (api, host, _process) = kill_during_calls(SAFE).await?;
@@ -217,7 +214,9 @@ async fn same_faults_hold_nothing_at_an_api_that_is_declared_safe() -> anyhow::R
     Ok(())
 }
 
-// PRG-1, PRG-2, STP-4, TL-7
+/// A stopping host starts no write that is not safe to repeat. Before its shutdown timeout begins, it waits up to 15
+/// minutes for those in flight, and meanwhile accepts webhooks and does all other work. It stays ready unless another
+/// host takes its shards.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_host_keeps_working_until_its_writes_have_ended() -> anyhow::Result<()> {
     stop_during_calls(Duration::ZERO).await
@@ -249,7 +248,6 @@ async fn stop_during_calls(call_time: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-4
 #[tokio::test(flavor = "multi_thread")]
 async fn second_signal_stops_at_once_and_leaves_the_write_held() -> anyhow::Result<()> {
     let api = Api::start(Reply::OK, Reply::OK).await?;
@@ -266,7 +264,6 @@ async fn second_signal_stops_at_once_and_leaves_the_write_held() -> anyhow::Resu
     Ok(())
 }
 
-// PRG-1, TL-7
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn other_host_takes_over_while_a_stopping_host_waits_for_its_write() -> anyhow::Result<()> {
@@ -294,7 +291,6 @@ async fn other_host_takes_over_while_a_stopping_host_waits_for_its_write() -> an
 
 forebay_testkit::on_backends! {
     [on_sqlite Sqlite, on_postgres Postgres]
-    // PRG-2, STP-4, TL-7
     #[tokio::test(flavor = "multi_thread")]
     async fn rolling_restart_under_a_stream_of_webhooks_holds_no_write() -> anyhow::Result<()> {
         restart_under_load().await
@@ -387,7 +383,6 @@ async fn outage_under_load(duration: Duration) -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // STP-4
     #[tokio::test(flavor = "multi_thread")]
     async fn api_that_always_fails_gets_each_write_once_in_the_end() -> anyhow::Result<()> {
         let api = Api::start(error(500)?, error(500)?).await?;
@@ -401,20 +396,19 @@ mod extended {
         Ok(())
     }
 
-    // LAN-10
+    /// An outage does not turn a backlog into held writes. At 20 writes a second, an hour of it holds at most 20 more
+    /// than were in flight when it began, however many hosts there are and however often they restart.
     #[apply(only_postgres)]
     #[tokio::test(flavor = "multi_thread")]
     async fn outage_holds_few_writes_on_four_hosts_that_restart() -> anyhow::Result<()> {
         outage_under_load(Duration::from_secs(10)).await
     }
 
-    // PRG-2, STP-4
     #[tokio::test(flavor = "multi_thread")]
     async fn stop_waits_for_writes_of_thirty_seconds() -> anyhow::Result<()> {
         stop_during_calls(Duration::from_secs(30)).await
     }
 
-    // HTP-5, STP-4
     #[tokio::test(flavor = "multi_thread")]
     async fn writes_that_take_twenty_seconds_succeed() -> anyhow::Result<()> {
         let api = Api::start(Reply::Delayed(Duration::from_secs(20)), Reply::OK).await?;

@@ -40,7 +40,7 @@ async fn await_disconnect(sink: &Sink) -> anyhow::Result<()> {
     wait::until("the request is aborted", async || Ok(*sink.open.borrow()), |open| *open == 0).await.map(drop)
 }
 
-// CAN-2
+/// A forced cancellation aborts the run's requests in flight, on every host.
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn forced_cancellation_aborts_the_request_in_flight() -> anyhow::Result<()> {
@@ -64,7 +64,6 @@ async fn forced_cancellation_aborts_the_request_in_flight() -> anyhow::Result<()
     Ok(())
 }
 
-// CAN-2, ERA-1
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_of_a_run_aborts_its_request() -> anyhow::Result<()> {
     let (env, mut sink) = start().await?;
@@ -74,7 +73,6 @@ async fn erasure_of_a_run_aborts_its_request() -> anyhow::Result<()> {
     tokio::try_join!(env.forebay(&command), await_disconnect(&sink)).map(drop)
 }
 
-// TEN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn deletion_of_a_tenant_aborts_its_requests() -> anyhow::Result<()> {
     let (env, mut sink) = start().await?;

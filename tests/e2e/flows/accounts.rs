@@ -187,7 +187,8 @@ impl Host {
     }
 }
 
-// APP-24
+/// Work never uses another account than the one that it has bound. This includes its children, successors, timers,
+/// messages and compensations.
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_that_began_under_one_account_reaches_the_next() -> anyhow::Result<()> {
@@ -241,7 +242,6 @@ async fn nothing_that_began_under_one_account_reaches_the_next() -> anyhow::Resu
     Ok(())
 }
 
-// APP-24
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_are_found_by_name_or_id_until_they_are_erased() -> anyhow::Result<()> {
     let host = Host::start("{/id}".into()).await?;
@@ -296,7 +296,6 @@ async fn connections_are_found_by_name_or_id_until_they_are_erased() -> anyhow::
     Ok(())
 }
 
-// APP-24, APP-30
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn message_goes_through_its_connection_while_another_is_throttled() -> anyhow::Result<()> {
@@ -333,7 +332,6 @@ async fn message_goes_through_its_connection_while_another_is_throttled() -> any
     Ok(())
 }
 
-// APP-26
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_account_starts_afresh_and_leaves_the_old_records() -> anyhow::Result<()> {
@@ -388,7 +386,6 @@ async fn new_account_starts_afresh_and_leaves_the_old_records() -> anyhow::Resul
     Ok(())
 }
 
-// APP-25
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_name_only_a_disconnect_changes_the_account() -> anyhow::Result<()> {
     let host = Host::start(Value::Null).await?;
@@ -416,7 +413,6 @@ async fn without_a_name_only_a_disconnect_changes_the_account() -> anyhow::Resul
     Ok(())
 }
 
-// APP-24
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_key_under_the_name_of_an_app_is_an_account() -> anyhow::Result<()> {
     let host = Host::start("{/id}".into()).await?;
@@ -432,7 +428,6 @@ async fn plain_key_under_the_name_of_an_app_is_an_account() -> anyhow::Result<()
     Ok(())
 }
 
-// APP-25
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_reconnect_of_the_same_account_hides_no_records() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
@@ -446,7 +441,6 @@ async fn failed_reconnect_of_the_same_account_hides_no_records() -> anyhow::Resu
     Ok(())
 }
 
-// APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_connect_of_another_account_loses_no_records() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
@@ -468,7 +462,6 @@ async fn failed_connect_of_another_account_loses_no_records() -> anyhow::Result<
     Ok(())
 }
 
-// APP-23, APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_grant_leaves_no_secret_on_a_route_of_the_next_account() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
@@ -487,7 +480,6 @@ async fn refused_grant_leaves_no_secret_on_a_route_of_the_next_account() -> anyh
     Ok(())
 }
 
-// APP-11, APP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn timer_of_a_connect_flow_holds_up_neither_reconnecting_nor_disconnecting() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), &format!("{CONNECT_FLOW}on_disconnect = 'unsubscribe'\n")).await?;
@@ -514,7 +506,6 @@ async fn timer_of_a_connect_flow_holds_up_neither_reconnecting_nor_disconnecting
     Ok(())
 }
 
-// APP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn late_cleanup_of_a_disconnect_flow_leaves_the_next_connection_alone() -> anyhow::Result<()> {
     const HOUR_MS: u64 = 3_600_000;
@@ -562,7 +553,6 @@ async fn late_cleanup_of_a_disconnect_flow_leaves_the_next_connection_alone() ->
     Ok(())
 }
 
-// APP-11, TMR-2
 #[tokio::test(flavor = "multi_thread")]
 async fn run_of_a_timer_that_a_connection_has_replaced_does_not_set_it_again() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), &format!("{CONNECT_FLOW}on_disconnect = 'unsubscribe'\n")).await?;
@@ -590,7 +580,6 @@ async fn run_of_a_timer_that_a_connection_has_replaced_does_not_set_it_again() -
     Ok(())
 }
 
-// APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn early_webhook_changes_only_the_state_of_its_own_account() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
@@ -622,7 +611,6 @@ async fn early_webhook_changes_only_the_state_of_its_own_account() -> anyhow::Re
     Ok(())
 }
 
-// APP-25
 #[tokio::test(flavor = "multi_thread")]
 async fn account_that_is_named_by_its_key_is_refused() -> anyhow::Result<()> {
     let host = Host::start("{/id}".into()).await?;
@@ -635,7 +623,6 @@ async fn account_that_is_named_by_its_key_is_refused() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-25
 #[tokio::test(flavor = "multi_thread")]
 async fn route_that_a_connect_flow_registers_belongs_to_its_grant() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
@@ -663,7 +650,6 @@ async fn route_that_a_connect_flow_registers_belongs_to_its_grant() -> anyhow::R
     Ok(())
 }
 
-// APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn registered_route_starts_afresh_and_is_not_blocked_by_old_runs() -> anyhow::Result<()> {
     let host = Host::start("{/id}".into()).await?;
@@ -684,7 +670,6 @@ async fn registered_route_starts_afresh_and_is_not_blocked_by_old_runs() -> anyh
     Ok(())
 }
 
-// APP-24
 #[tokio::test(flavor = "multi_thread")]
 async fn other_site_needs_a_disconnect() -> anyhow::Result<()> {
     let host = Host::start(Value::Null).await?;
@@ -705,7 +690,6 @@ async fn other_site_needs_a_disconnect() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn two_accounts_with_equal_keys_and_timers_do_not_touch_each_other() -> anyhow::Result<()> {
     let host = Host::start("{/id}".into()).await?;
@@ -741,7 +725,7 @@ async fn two_accounts_with_equal_keys_and_timers_do_not_touch_each_other() -> an
     Ok(())
 }
 
-// APP-27
+/// A signal from a connection's route or run is never given to a run of another account at the same app.
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn signals_stay_with_their_account() -> anyhow::Result<()> {
@@ -764,7 +748,6 @@ async fn signals_stay_with_their_account() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn check_of_a_key_has_the_headers_and_rules_of_its_destination() -> anyhow::Result<()> {
     let host = Host::start(Value::Null).await?;

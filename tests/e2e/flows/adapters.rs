@@ -1,8 +1,12 @@
-//! Checks that each adapter obeys the same rules of isolation (ISO-1). An *adapter* is a way in which the host reaches
+//! Checks that each adapter obeys the same rules of isolation. An *adapter* is a way in which the host reaches
 //! a destination, such as a version of HTTP or a database's protocol.
 //!
 //! A rule is one function, which sees only the host's API and what reaches a [`Server`]. It never asks which adapter it
 //! runs on. A *cell* is one rule on one adapter.
+//!
+//! Each tenant has a share of the connections, and no call waits for one after its Publish Admission, so queue classes,
+//! pauses and limits decide what reaches the server. An abort or a forced cancellation ends a call at the server. A
+//! hostile server costs bounded memory and CPU time, whether it sends without end, in tiny pieces or never.
 
 mod api;
 mod database;
@@ -110,7 +114,6 @@ macro_rules! all_adapters {
         $($crate::flows::adapters::all_adapters! { @cell $rule => $cell: $adapter on $backend $(if $needs)? })*
     };
     (@cell $rule:path => $cell:ident: $adapter:ident on $backend:ident $(if $needs:literal)?) => {
-        // ISO-1
         #[test]
         $(#[ignore = $needs])?
         fn $cell() {

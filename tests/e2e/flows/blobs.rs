@@ -87,7 +87,7 @@ impl MemoryRise {
     }
 }
 
-// BLB-1, BLB-2
+/// The memory that the host needs for a transfer does not depend on the transfer's size.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_file_is_copied_across_kills_in_little_memory() -> anyhow::Result<()> {
     let size = std::env::var("FOREBAY_BLOB_MB").map_or(Ok(64), |size| size.parse())? * 1_000_000;
@@ -110,7 +110,7 @@ async fn large_file_is_copied_across_kills_in_little_memory() -> anyhow::Result<
     await_stored(&env, TENANT, 1, size).await
 }
 
-// BLB-6, HTP-4
+/// A 2xx status for an incomplete upload is uncertain, and that request is not repeated.
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_upload_that_may_have_taken_effect_is_not_repeated() -> anyhow::Result<()> {
     let (env, api) = start("", "").await?;
@@ -136,7 +136,6 @@ async fn incomplete_upload_that_may_have_taken_effect_is_not_repeated() -> anyho
     Ok(())
 }
 
-// BLB-4, BLB-5
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_quotas_erasure_and_retention_apply() -> anyhow::Result<()> {
     let (mut env, _) = start("blob_mib = 4", "[retention]\nstart_after_seconds = 0\n").await?;
@@ -164,7 +163,6 @@ async fn limits_quotas_erasure_and_retention_apply() -> anyhow::Result<()> {
     await_stored(&env, TENANT, 0, 0).await
 }
 
-// BAK-1, BAK-2
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_of_blobs_are_private_and_missing_ones_are_reported() -> anyhow::Result<()> {
     let (mut env, _) = start("", "").await?;
@@ -195,7 +193,8 @@ async fn copies_of_blobs_are_private_and_missing_ones_are_reported() -> anyhow::
     Ok(())
 }
 
-// BLB-6, BAK-1
+/// If the object store fails, or a host cannot find a blob, the operation is retried. That spends neither a step's
+/// attempts nor a failure budget, and does not count against a destination's circuit.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_blob_delays_runs_until_it_is_restored() -> anyhow::Result<()> {
     let (mut env, api) = start("", "").await?;
@@ -243,7 +242,6 @@ async fn back_up_or_restore(env: &TestEnv, command: &str) -> anyhow::Result<Stri
     crate::support::programs::run(forebay.args([command, "--json", "--data"]).arg(data).arg(backup)).await
 }
 
-// BAK-3
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_refuses_a_changed_blob_and_repairs_one_in_the_data_directory() -> anyhow::Result<()> {
     let (mut env, _) = start("", "").await?;
@@ -268,7 +266,6 @@ async fn restore_refuses_a_changed_blob_and_repairs_one_in_the_data_directory() 
     Ok(())
 }
 
-// BLB-6, BAK-1
 #[tokio::test(flavor = "multi_thread")]
 async fn response_to_a_write_is_in_a_backup_although_the_object_store_refused_it() -> anyhow::Result<()> {
     let (mut env, api) = start("", "").await?;
@@ -285,7 +282,8 @@ async fn response_to_a_write_is_in_a_backup_although_the_object_store_refused_it
 mod smoke {
     use super::*;
 
-    // BLB-1, BLB-3, CRD-1
+    /// A response body becomes a blob if it exceeds `limits.response_kib`, or if the request has the option `store`.
+    /// Only runs of the blob's own tenant and pack can read or send it.
     #[tokio::test(flavor = "multi_thread")]
     async fn blobs_are_read_and_attached_in_ranges() -> anyhow::Result<()> {
         let (env, api) = start("", "").await?;

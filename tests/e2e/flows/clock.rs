@@ -109,7 +109,8 @@ impl ClockEnv {
     }
 }
 
-// TL-3, TL-14
+/// While a jump is pending, work that is due by the earlier of the two times is served, nothing fires, expires or is
+/// deleted early, and the jump is a finding.
 #[apply(each_clock)]
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_that_is_ahead_for_a_while_fires_and_expires_nothing() -> anyhow::Result<()> {
@@ -140,7 +141,6 @@ async fn clock_that_is_ahead_for_a_while_fires_and_expires_nothing() -> anyhow::
     Ok(())
 }
 
-// TL-3, TL-14
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn delay_that_begins_while_the_clock_is_behind_keeps_its_length() -> anyhow::Result<()> {
@@ -157,7 +157,6 @@ async fn delay_that_begins_while_the_clock_is_behind_keeps_its_length() -> anyho
     test.assert_untouched(&scheduled).await
 }
 
-// TL-14
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn jump_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Result<()> {
@@ -180,7 +179,6 @@ async fn jump_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Resu
     Ok(())
 }
 
-// TL-15
 #[apply(each_clock)]
 #[tokio::test(flavor = "multi_thread")]
 async fn accepted_jump_forward_ends_no_delay() -> anyhow::Result<()> {
@@ -193,7 +191,7 @@ async fn accepted_jump_forward_ends_no_delay() -> anyhow::Result<()> {
     test.assert_untouched(&during).await
 }
 
-// TL-15
+/// A delay lasts as long as was requested, both while a clock jump is pending and after it is accepted.
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn short_delays_end_during_and_after_a_jump_back() -> anyhow::Result<()> {
@@ -211,7 +209,6 @@ async fn short_delays_end_during_and_after_a_jump_back() -> anyhow::Result<()> {
     Ok(())
 }
 
-// TL-14
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_host_believes_its_clock_unless_heartbeats_contradict_it() -> anyhow::Result<()> {
@@ -228,7 +225,6 @@ async fn restarted_host_believes_its_clock_unless_heartbeats_contradict_it() -> 
     test.assert_untouched(&scheduled).await
 }
 
-// TL-14
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn jump_that_is_undone_during_a_restart_is_forgotten() -> anyhow::Result<()> {
@@ -244,7 +240,6 @@ async fn jump_that_is_undone_during_a_restart_is_forgotten() -> anyhow::Result<(
     Ok(())
 }
 
-// TL-14
 #[tokio::test(flavor = "multi_thread")]
 async fn signatures_accept_either_time_and_none_between() -> anyhow::Result<()> {
     let test = ClockEnv::start(&[]).await?;

@@ -104,7 +104,6 @@ impl Host {
     }
 }
 
-// APP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_command_reports_a_failed_flow() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -119,7 +118,6 @@ async fn delete_command_reports_a_failed_flow() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-11, APP-12, APP-14
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_flow_and_revoked_grant_end_their_phases() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -142,7 +140,8 @@ async fn cancelled_flow_and_revoked_grant_end_their_phases() -> anyhow::Result<(
     host.0.harness.admin().wait_for_metric("forebay_connection_timeouts_total", 1.0).await
 }
 
-// APP-11, APP-12
+/// Until a grant is accepted, only the connect flows' own runs use it. Other requests wait, in order and without
+/// spending attempts, and do not block the flows.
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     const ORDERED: usize = 20;
@@ -206,7 +205,6 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-5, APP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnect_flow_retries_a_401_only_if_its_token_can_be_refreshed() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -224,7 +222,7 @@ async fn disconnect_flow_retries_a_401_only_if_its_token_can_be_refreshed() -> a
     Ok(())
 }
 
-// APP-12
+/// No request that a disconnect flow has caused uses a later grant, even of the same account.
 #[tokio::test(flavor = "multi_thread")]
 async fn timer_replay_and_redrive_of_a_disconnect_flow_cannot_use_the_next_grant() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -263,7 +261,6 @@ async fn timer_replay_and_redrive_of_a_disconnect_flow_cannot_use_the_next_grant
     Ok(())
 }
 
-// CHD-4, APP-11
 #[tokio::test(flavor = "multi_thread")]
 async fn flow_of_a_connection_cannot_continue() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -280,7 +277,8 @@ async fn flow_of_a_connection_cannot_continue() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // APP-10, APP-11, APP-12, APP-13, APP-14
+    /// A disconnected grant stays usable until its disconnect flows have ended. It is then revoked, if the app supports
+    /// that, and removed. Connecting and disconnecting continue after a crash, on any host.
     #[tokio::test(flavor = "multi_thread")]
     async fn flows_subscribe_and_unsubscribe_across_kills() -> anyhow::Result<()> {
         let mut host = Host::start().await?;
@@ -323,7 +321,6 @@ mod smoke {
     }
 }
 
-// APP-24, APP-25
 #[tokio::test(flavor = "multi_thread")]
 async fn children_of_a_connect_flow_belong_to_its_grant() -> anyhow::Result<()> {
     let host = Host::start().await?;

@@ -81,7 +81,8 @@ fn waits_for_connection(run: &Value) -> bool {
     run["waiting"]["reason"] == "connection_rejected"
 }
 
-// OBS-17
+/// In the console, a tenant's page begins with its connections, the last run of its schedules, and its stuck or failed
+/// runs. A rejected connection, and a run that waits for one, offer a link with which the customer reconnects.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn console_leads_from_a_rejected_key_to_reconnecting() -> anyhow::Result<()> {
@@ -154,7 +155,6 @@ mod extended {
         Ok(id)
     }
 
-    // OBS-17
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs browser"]
     async fn console_shows_sql_and_keeps_buttons_beside_long_names() -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ use crate::operations::doctor::await_finding;
 const BOUND_MS: u64 = 3_000;
 
 impl TestEnv {
-    /// Prepares a host that has the certified bound on the service gap, on a machine of any size.
+    /// Prepares a host that has the default bound on the service gap, on a machine of any size.
     async fn with_bound(settings: &str) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", settings).await?;
         env.set_env(&[("FOREBAY_ENVELOPE_SERVICE_GAP_MS", &BOUND_MS.to_string()), ("FOREBAY_ENVELOPE_CORES", "1")]);
@@ -39,7 +39,6 @@ impl TestEnv {
     }
 }
 
-// DRR-5, DRR-9
 #[tokio::test(flavor = "multi_thread")]
 async fn gap_of_a_message_lasts_until_its_admission_is_durable() -> anyhow::Result<()> {
     let mut env = TestEnv::with_bound("").await?;
@@ -57,7 +56,6 @@ async fn gap_of_a_message_lasts_until_its_admission_is_durable() -> anyhow::Resu
     await_finding(&env.harness, "envelope", "The load was within the envelope").await.map(drop)
 }
 
-// DRR-5
 #[tokio::test(flavor = "multi_thread")]
 async fn gap_of_a_direct_step_lasts_until_its_commit_is_durable() -> anyhow::Result<()> {
     let mut env = TestEnv::with_bound("").await?;
@@ -74,7 +72,6 @@ async fn gap_of_a_direct_step_lasts_until_its_commit_is_durable() -> anyhow::Res
     env.await_at_least("forebay_timeline_service_gap_seconds_sum", "", 3.0).await.map(drop)
 }
 
-// DRR-3, DRR-9
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_with_too_many_lanes_for_its_permits_is_beyond_the_envelope() -> anyhow::Result<()> {
     let mut env = TestEnv::with_bound("ordering = 'exact'").await?;
@@ -92,7 +89,6 @@ async fn tenant_with_too_many_lanes_for_its_permits_is_beyond_the_envelope() -> 
     await_finding(&env.harness, "envelope", "beyond the envelope").await.map(drop)
 }
 
-// DRR-9
 #[tokio::test(flavor = "multi_thread")]
 async fn one_large_message_is_within_the_envelope() -> anyhow::Result<()> {
     let mut env = TestEnv::with_bound("").await?;
@@ -105,7 +101,6 @@ async fn one_large_message_is_within_the_envelope() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DRR-9
 #[tokio::test(flavor = "multi_thread")]
 async fn certify_reports_a_breach_if_syncs_hang() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;

@@ -61,7 +61,6 @@ impl Reader {
     }
 }
 
-// REC-2, REC-3
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn feed_has_each_change_and_a_sweep_spares_what_was_written() -> anyhow::Result<()> {
@@ -98,7 +97,6 @@ async fn feed_has_each_change_and_a_sweep_spares_what_was_written() -> anyhow::R
     Ok(())
 }
 
-// REC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_makes_no_mass_deletion_without_a_confirmation() -> anyhow::Result<()> {
     let env = TestEnv::start("").await?;
@@ -115,7 +113,6 @@ async fn sweep_makes_no_mass_deletion_without_a_confirmation() -> anyhow::Result
     Ok(())
 }
 
-// REC-2, REC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_keeps_its_round_and_a_restore_ends_cursors() -> anyhow::Result<()> {
     let mut env = TestEnv::start("[settings]\nvalue = ''").await?;
@@ -176,7 +173,7 @@ async fn follow_three_hosts(shares: usize, size: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-// REC-2
+/// A reader that follows its cursor through the feed of records misses no record's last change, on any number of hosts.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_follows_three_hosts_through_kills() -> anyhow::Result<()> {
@@ -197,7 +194,6 @@ mod campaign {
 mod extended {
     use super::*;
 
-    // REC-2
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn reader_follows_three_hosts_through_kills() -> anyhow::Result<()> {

@@ -119,7 +119,7 @@ impl Host {
     }
 }
 
-// APP-22, CRD-21
+/// The submitted fields replace a working key only after the form's check and the connect flows have passed.
 #[tokio::test(flavor = "multi_thread")]
 async fn form_takes_only_a_working_key_from_its_own_browser() -> anyhow::Result<()> {
     let host = Host::start(SUBSCRIBE).await?;
@@ -168,7 +168,6 @@ async fn form_takes_only_a_working_key_from_its_own_browser() -> anyhow::Result<
     host.await_state("ready").await
 }
 
-// APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_flow_alone_refuses_a_key_and_the_working_one_stays() -> anyhow::Result<()> {
     // If the host retried the `401`, the flow would never come to its decision.
@@ -192,7 +191,6 @@ async fn connect_flow_alone_refuses_a_key_and_the_working_one_stays() -> anyhow:
     Ok(())
 }
 
-// STP-5, APP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_disconnect_flow_and_its_children_get_a_401_without_retries() -> anyhow::Result<()> {
     let child = json!({"child": {"ops": [call_crm("/child/revoked")]}});
@@ -208,7 +206,6 @@ async fn only_a_disconnect_flow_and_its_children_get_a_401_without_retries() -> 
     Ok(())
 }
 
-// APP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_disconnect_flow_leaves_behind_cannot_use_the_next_key() -> anyhow::Result<()> {
     let wait_for = |key: &str| json!({"wait": {"name": "go", "key": key}});
@@ -237,7 +234,7 @@ async fn what_a_disconnect_flow_leaves_behind_cannot_use_the_next_key() -> anyho
     Ok(())
 }
 
-// APP-22
+/// A form gives any type of credential the links, flows, account and base URL of a connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn form_makes_every_type_and_no_field_chooses_a_server() -> anyhow::Result<()> {
     let host = Host::start("").await?;
@@ -292,7 +289,6 @@ async fn form_makes_every_type_and_no_field_chooses_a_server() -> anyhow::Result
     Ok(())
 }
 
-// CRD-21
 #[tokio::test(flavor = "multi_thread")]
 async fn templates_use_the_parameters_of_a_callback() -> anyhow::Result<()> {
     let host = Host::start("").await?;
@@ -319,7 +315,6 @@ async fn templates_use_the_parameters_of_a_callback() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-25
 #[tokio::test(flavor = "multi_thread")]
 async fn key_needs_same_account_until_the_connection_has_learned_its_account() -> anyhow::Result<()> {
     let host = Host::start("").await?;
@@ -337,7 +332,8 @@ async fn key_needs_same_account_until_the_connection_has_learned_its_account() -
     Ok(())
 }
 
-// APP-23
+/// The host either puts the secret into the subscribing request, if that goes below the base URL, or takes it out of
+/// the response before the response is recorded.
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn route_gets_a_secret_that_no_flow_sees() -> anyhow::Result<()> {
@@ -378,7 +374,6 @@ async fn route_gets_a_secret_that_no_flow_sees() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-23
 #[tokio::test(flavor = "multi_thread")]
 async fn registered_secret_is_masked_only_where_it_was_registered() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare(HOOK, "").await?;
@@ -395,7 +390,6 @@ async fn registered_secret_is_masked_only_where_it_was_registered() -> anyhow::R
     Ok(())
 }
 
-// APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_keys_are_limited_in_the_api_and_across_links() -> anyhow::Result<()> {
     let host = Host::start("").await?;
@@ -420,7 +414,6 @@ async fn wrong_keys_are_limited_in_the_api_and_across_links() -> anyhow::Result<
     Ok(())
 }
 
-// APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn field_is_not_taken_for_a_template() -> anyhow::Result<()> {
     let host = Host::start("").await?;
@@ -436,7 +429,6 @@ async fn field_is_not_taken_for_a_template() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CRD-21
 #[tokio::test(flavor = "multi_thread")]
 async fn absolute_url_gets_the_templates_path() -> anyhow::Result<()> {
     let host = Host::start("").await?;
@@ -449,7 +441,6 @@ async fn absolute_url_gets_the_templates_path() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CRD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn customers_key_does_not_unmask_the_apps_by_overlapping_it() -> anyhow::Result<()> {
     let host = Host::start("").await?;
@@ -463,7 +454,6 @@ async fn customers_key_does_not_unmask_the_apps_by_overlapping_it() -> anyhow::R
     Ok(())
 }
 
-// APP-23
 #[tokio::test(flavor = "multi_thread")]
 async fn secret_of_a_route_ends_with_its_connection() -> anyhow::Result<()> {
     let host = Host::start(HOOK).await?;
@@ -482,7 +472,7 @@ async fn secret_of_a_route_ends_with_its_connection() -> anyhow::Result<()> {
     Ok(())
 }
 
-// TMR-5, TMR-6
+/// For one tenant or connection, a schedule can be run on demand, paused and given another period.
 #[tokio::test(flavor = "multi_thread")]
 async fn schedule_follows_the_connection_and_the_tenants_own_settings() -> anyhow::Result<()> {
     let schedules = "[[schedules]]\nname = 'sync'\napp = 'crm'\ncron = '17 3 29 2 *'\n[[schedules]]\nname = 'clock'\nevery_seconds = 1";

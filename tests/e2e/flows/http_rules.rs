@@ -112,7 +112,6 @@ impl HttpEnv {
     }
 }
 
-// HTP-3
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_have_the_defaults_of_node() -> anyhow::Result<()> {
     let env = TestEnv::start("").await?;
@@ -133,7 +132,8 @@ async fn requests_have_the_defaults_of_node() -> anyhow::Result<()> {
     Ok(())
 }
 
-// HTP-1, HTP-2, CRD-3
+/// No absolute URL or redirect carries the credential outside the base URL. A request outside the base URL carries no
+/// credential, signature or other identifier that Forebay adds.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_of_the_host_leaves_the_base_url() -> anyhow::Result<()> {
     let host = HttpEnv::start("'127.0.0.0/8'").await?;
@@ -182,7 +182,8 @@ async fn nothing_of_the_host_leaves_the_base_url() -> anyhow::Result<()> {
     Ok(())
 }
 
-// HTP-1, HTP-2
+/// A step can reach a URL outside its base URL only on a host that the manifest declares, and only through the address
+/// guard that applies to tenants' URLs.
 #[tokio::test(flavor = "multi_thread")]
 async fn declared_hosts_cannot_reach_the_operators_networks() -> anyhow::Result<()> {
     let host = HttpEnv::start("").await?;
@@ -195,7 +196,8 @@ async fn declared_hosts_cannot_reach_the_operators_networks() -> anyhow::Result<
     Ok(())
 }
 
-// HTP-2, HTP-3, HTP-4, HTP-5, STP-5
+/// If the result of a write cannot be retrieved after a `302` or `303`, the step is uncertain and is not repeated. A
+/// compressed response is decoded before it is masked, measured or shown.
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_are_followed_decoded_and_retried() -> anyhow::Result<()> {
     let host = HttpEnv::start("'127.0.0.0/8'").await?;
@@ -235,7 +237,6 @@ async fn responses_are_followed_decoded_and_retried() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GST-8
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
 async fn lists_get_brackets_only_for_an_api_that_expects_them() -> anyhow::Result<()> {

@@ -109,7 +109,8 @@ async fn cause_effects(env: &TestEnv, first: &str, second: &str) -> anyhow::Resu
     Ok(effects)
 }
 
-// STP-14, RND-1
+/// Events that are stored again after a rewind draw the same random values, and make their requests with the same
+/// idempotency keys, in whatever order their steps start.
 #[tokio::test(flavor = "multi_thread")]
 async fn webhooks_that_a_restore_has_lost_repeat_their_keys() -> anyhow::Result<()> {
     let mut env = start().await?;
@@ -124,7 +125,6 @@ async fn webhooks_that_a_restore_has_lost_repeat_their_keys() -> anyhow::Result<
     Ok(())
 }
 
-// STP-14
 #[tokio::test(flavor = "multi_thread")]
 async fn run_and_replay_repeat_the_keys_of_the_steps_that_a_restore_has_lost() -> anyhow::Result<()> {
     let mut env = start().await?;
@@ -154,7 +154,8 @@ fn is_same(before: &[String], after: &[String]) -> Vec<bool> {
     after.iter().map(|path| before.contains(path)).collect()
 }
 
-// RND-2
+/// If a replay sends a write again that was rejected with a 4xx status, it draws new random values for that write. An
+/// idempotency key that a client library drew at random is therefore new to the API.
 #[apply(dialects_outside_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
@@ -203,7 +204,7 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // RND-2
+    /// After a status such as `409`, an earlier attempt may still take effect, so every key stays the same.
     #[tokio::test(flavor = "multi_thread")]
     async fn replay_keeps_the_values_of_handled_rejections_and_of_conflicts() -> anyhow::Result<()> {
         let env = start().await?;

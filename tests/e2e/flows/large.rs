@@ -50,7 +50,6 @@ async fn relay(env: &TestEnv, body: &Bytes) -> anyhow::Result<Vec<Bytes>> {
 mod slow {
     use super::*;
 
-    // STP-6
     #[apply(one_host_in_ci)]
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
@@ -67,7 +66,6 @@ mod slow {
         Ok(())
     }
 
-    // GST-3, GST-13
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn failure_for_memory_names_the_line_and_the_limit_of_a_small_host() -> anyhow::Result<()> {
@@ -88,7 +86,6 @@ mod extended {
 
     use super::*;
 
-    // GST-13
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs cgroups node"]
     async fn webhooks_of_25_mib_pass_through_a_host_of_1_gib() -> anyhow::Result<()> {

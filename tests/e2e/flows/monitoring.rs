@@ -35,7 +35,6 @@ impl TestEnv {
     }
 }
 
-// OBS-1, OBS-4
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Result<()> {
@@ -67,7 +66,6 @@ async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Res
     env.await_sum("forebay_timeline_applied_lag", "", 0).await
 }
 
-// OBS-1
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ages_of_retries_and_uncertainty_last_from_the_first_attempt_to_the_end() -> anyhow::Result<()> {
@@ -99,7 +97,6 @@ async fn ages_of_retries_and_uncertainty_last_from_the_first_attempt_to_the_end(
     Ok(())
 }
 
-// OBS-1
 #[tokio::test(flavor = "multi_thread")]
 async fn worst_lanes_of_runtime_tenants_have_a_bounded_number_of_series() -> anyhow::Result<()> {
     const TENANTS: u32 = 70;
@@ -127,7 +124,6 @@ async fn worst_lanes_of_runtime_tenants_have_a_bounded_number_of_series() -> any
     env.await_sum("forebay_timeline_lane_in_flight_bytes", "t1", 5).await
 }
 
-// OBS-1, DRR-3, DRR-9
 #[tokio::test(flavor = "multi_thread")]
 async fn open_gap_is_visible_and_every_claim_is_a_sample() -> anyhow::Result<()> {
     const GAPS: &str = "forebay_timeline_service_gap_seconds";
@@ -198,7 +194,7 @@ pub(super) fn certify(discovery_ms: &str, service_gap_ms: &str) -> Command {
     command
 }
 
-// DRR-5, DRR-9
+/// Every host reports a breach as a finding and a metric, and says whether the load was within the envelope.
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Result<()> {
@@ -226,7 +222,7 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
     Ok(())
 }
 
-// DRR-9: `make campaign NAME=envelope` certifies the real envelope, on a release build.
+/// `make campaign NAME=envelope` certifies the real envelope, on a release build.
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn certify_reaches_the_worst_case_and_leaves_a_used_database_alone() -> anyhow::Result<()> {
@@ -247,7 +243,6 @@ async fn certify_reaches_the_worst_case_and_leaves_a_used_database_alone() -> an
     Ok(())
 }
 
-// OBS-4, LAN-6
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn any_host_says_which_other_lacks_a_destination_or_is_full() -> anyhow::Result<()> {
@@ -276,7 +271,6 @@ async fn any_host_says_which_other_lacks_a_destination_or_is_full() -> anyhow::R
     Ok(())
 }
 
-// OBS-1
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn stage_timing_covers_a_later_segment_on_every_path() -> anyhow::Result<()> {
@@ -300,7 +294,6 @@ async fn stage_timing_covers_a_later_segment_on_every_path() -> anyhow::Result<(
     Ok(())
 }
 
-// GST-2
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_names_the_limit_that_applied() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("fuel = 1_000_000_000_000", "").await?;
@@ -313,7 +306,6 @@ async fn timeout_names_the_limit_that_applied() -> anyhow::Result<()> {
     Ok(())
 }
 
-// OBS-1, OBS-2
 #[tokio::test(flavor = "multi_thread")]
 async fn admission_limiter_pools_and_channels_report_what_happened() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("fuel = 1_000_000_000_000\ndeadline_ms = 300_000", "").await?;
@@ -351,7 +343,6 @@ async fn admission_limiter_pools_and_channels_report_what_happened() -> anyhow::
     env.await_sum("forebay_reclaimed_rows_total", "", 1).await
 }
 
-// OBS-1
 #[tokio::test(flavor = "multi_thread")]
 async fn run_that_is_claimed_during_a_later_segment_counts_once() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("fuel = 1_000_000_000_000\ndeadline_ms = 300_000", "").await?;
@@ -364,7 +355,6 @@ async fn run_that_is_claimed_during_a_later_segment_counts_once() -> anyhow::Res
     Ok(())
 }
 
-// OBS-1
 #[tokio::test(flavor = "multi_thread")]
 async fn held_messages_are_neither_late_again_and_again_nor_retrying() -> anyhow::Result<()> {
     let env =
@@ -381,7 +371,6 @@ async fn held_messages_are_neither_late_again_and_again_nor_retrying() -> anyhow
     Ok(())
 }
 
-// OBS-1, OBS-4
 #[tokio::test(flavor = "multi_thread")]
 async fn ordered_retry_keeps_its_reason_across_a_restart() -> anyhow::Result<()> {
     let keys = "url = 'http://127.0.0.1:1'\nordering = 'exact'\nretry_initial_ms = 86400000\nretry_max_ms = 86400000";
@@ -393,7 +382,6 @@ async fn ordered_retry_keeps_its_reason_across_a_restart() -> anyhow::Result<()>
     env.await_sum(DUE, "ordering_head", 1).await
 }
 
-// WRK-3
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_object_store_holds_only_the_lanes_that_use_it() -> anyhow::Result<()> {
     let latch = Latch::default();
@@ -429,7 +417,6 @@ async fn busy_object_store_holds_only_the_lanes_that_use_it() -> anyhow::Result<
 mod extended {
     use super::*;
 
-    // DRR-9
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs browser"]
     async fn console_shows_a_breach() -> anyhow::Result<()> {

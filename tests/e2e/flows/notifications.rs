@@ -49,7 +49,7 @@ async fn start_run(hosts: &[SocketAddr], tenant: &str, key: &str, ops: Value) ->
     Ok(run["id"].as_str().context("no ID")?.to_owned())
 }
 
-// NTF-1, NTF-3, NTF-5
+/// If the destination of notifications does not exist, they wait, and a finding says so.
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_wait_for_their_destination_and_ignore_the_state_of_their_tenant() -> anyhow::Result<()> {
     let env = TestEnv::start_with(API_FLOWS, "[notifications]\ndestination = 'app'\n").await?;
@@ -84,7 +84,6 @@ async fn notifications_wait_for_their_destination_and_ignore_the_state_of_their_
     Ok(())
 }
 
-// NTF-3
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_pack_nor_an_application_can_send_to_the_destination_of_notifications() -> anyhow::Result<()> {
     let env = TestEnv::start_with(API_FLOWS, "[notifications]\ndestination = 'sink'\n").await?;
@@ -99,7 +98,6 @@ async fn neither_a_pack_nor_an_application_can_send_to_the_destination_of_notifi
     Ok(())
 }
 
-// NTF-3
 #[tokio::test(flavor = "multi_thread")]
 async fn notification_that_is_answered_with_410_is_retried() -> anyhow::Result<()> {
     let env = TestEnv::start_with(API_FLOWS, SETTINGS).await?;
@@ -113,7 +111,6 @@ async fn notification_that_is_answered_with_410_is_retried() -> anyhow::Result<(
     Ok(())
 }
 
-// NTF-4
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_of_one_tenant_do_not_wait_for_those_of_another() -> anyhow::Result<()> {
     let receiver = Receiver::start(|request| {
@@ -256,7 +253,7 @@ async fn every_change_arrives(storm: Storm) -> anyhow::Result<()> {
     Ok(())
 }
 
-// NTF-1
+/// Each change has exactly one message ID, despite crashes.
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn few_changes_arrive_once_each_through_a_kill_and_an_outage() -> anyhow::Result<()> {
@@ -266,14 +263,12 @@ async fn few_changes_arrive_once_each_through_a_kill_and_an_outage() -> anyhow::
 mod extended {
     use super::*;
 
-    // NTF-1
     #[apply(only_postgres)]
     #[tokio::test(flavor = "multi_thread")]
     async fn many_changes_arrive_once_each_through_kills_and_an_outage() -> anyhow::Result<()> {
         every_change_arrives(Storm { failures: 1_000, keys: 200, kills: 6, outage: Duration::from_secs(60) }).await
     }
 
-    // NTF-2
     #[tokio::test(flavor = "multi_thread")]
     async fn runs_behind_an_open_circuit_are_stuck_without_an_attempt() -> anyhow::Result<()> {
         let down = destination("down", forebay_testkit::process::free_address()?, "in_flight_messages = 1");

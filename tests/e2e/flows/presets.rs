@@ -19,7 +19,6 @@ fn marketo(request: &ReceivedRequest, log: &[ReceivedRequest]) -> Reply {
     Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: body.to_string().into() }
 }
 
-// HTP-6, CRD-18
 #[tokio::test(flavor = "multi_thread")]
 async fn token_that_expires_in_a_200_is_replaced_once() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;

@@ -62,7 +62,6 @@ impl Google {
     }
 }
 
-// ADM-11, APP-15
 #[tokio::test(flavor = "multi_thread")]
 async fn gmail_push_reaches_the_tenant_of_each_mailbox() -> anyhow::Result<()> {
     let google = Google::start().await?;
@@ -107,7 +106,8 @@ fn hex_hmac(secret: &str, body: &str) -> String {
     HEXLOWER.encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), body.as_bytes()).as_ref())
 }
 
-// ADM-12, APP-23
+/// A secret that a handshake brings verifies nothing by itself. The host echoes it only while a step is registering the
+/// route.
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn asana_handshake_is_answered_only_during_its_step_and_plants_no_secret() -> anyhow::Result<()> {
@@ -154,7 +154,6 @@ async fn asana_handshake_is_answered_only_during_its_step_and_plants_no_secret()
     Ok(())
 }
 
-// ADM-12
 #[tokio::test(flavor = "multi_thread")]
 async fn notion_token_verifies_only_once_an_administrator_has_stored_it() -> anyhow::Result<()> {
     const TOKEN: &str = "secret_tMrlL1qK5vuQ";

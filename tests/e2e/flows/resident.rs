@@ -254,13 +254,11 @@ async fn loop_across_a_kill(steps: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-4, STP-10, STP-13
 #[tokio::test(flavor = "multi_thread")]
 async fn loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Result<()> {
     loop_across_a_kill(270).await
 }
 
-// STP-11, STP-13
 #[tokio::test(flavor = "multi_thread")]
 async fn loop_is_not_replayed_when_its_responses_arrive_as_its_sleeps_end() -> anyhow::Result<()> {
     let env = TestEnv::with_defaults("").await?;
@@ -272,7 +270,8 @@ async fn loop_is_not_replayed_when_its_responses_arrive_as_its_sleeps_end() -> a
     Ok(())
 }
 
-// STP-10
+/// A sequential step of a resident run takes one durable commit, if its lane is idle and on the same host. That commit
+/// contains the previous step's outcome, the new step and its Publish Admission.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sequential_step_takes_three_round_trips() -> anyhow::Result<()> {
@@ -296,7 +295,6 @@ async fn sequential_step_takes_three_round_trips() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-1, STP-10, TEN-10
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
     let env = TestEnv::with_defaults("").await?;
@@ -349,7 +347,8 @@ async fn operators_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-2, STP-11
+/// A waiting run may stay in memory, within a budget, a time limit and its tenant's share. It holds no executor, lease
+/// or thread.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_runs_hold_no_executor_and_leave_room_for_another_tenant() -> anyhow::Result<()> {
     let runs = size("FOREBAY_WAITING_RUNS", 40)?;
@@ -385,7 +384,6 @@ async fn waiting_runs_hold_no_executor_and_leave_room_for_another_tenant() -> an
 mod smoke {
     use super::*;
 
-    // STP-7, STP-11, STP-12
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn journals_are_the_same_in_every_mode_and_language() -> anyhow::Result<()> {
@@ -419,7 +417,7 @@ mod smoke {
         Ok(())
     }
 
-    // STP-1, STP-10
+    /// Rate limits and circuits apply to a step as they do to a message.
     #[tokio::test(flavor = "multi_thread")]
     async fn rate_limit_and_circuit_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
         let env = TestEnv::with_defaults("").await?;
@@ -457,7 +455,6 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // STP-4, STP-10, STP-13
     #[tokio::test(flavor = "multi_thread")]
     async fn long_loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Result<()> {
         loop_across_a_kill(size("FOREBAY_LOOP_STEPS", 530)?).await

@@ -307,7 +307,7 @@ impl Host {
     }
 }
 
-// SLP-1, SIG-2, SIG-4, CHD-1, ANS-1, CAN-3, RUN-4
+/// A resumed flow also does not repeat its log lines.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -389,7 +389,6 @@ async fn half_of_a_surrogate_pair_survives(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-// SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn two_hosts_share_signals_children_and_answers() -> anyhow::Result<()> {
@@ -424,7 +423,6 @@ impl Host {
 mod smoke {
     use super::*;
 
-    // SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3, GST-9
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {

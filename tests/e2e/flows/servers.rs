@@ -43,7 +43,9 @@ async fn prepare(url: &str, settings: &str) -> anyhow::Result<TestEnv> {
     Ok(env)
 }
 
-// CRD-22, HTP-9
+/// A client certificate is presented only below the base URL, and never on a connection that is also used by a request
+/// without that certificate. A rotation applies to the next attempt. A self-signed certificate in `publish.ca_file` is
+/// trusted for the names that it contains.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser programs"]
 async fn nginx_gets_http2_and_each_tenants_own_certificate() -> anyhow::Result<()> {
@@ -131,7 +133,6 @@ async fn start_slow_writes(env: &TestEnv, count: usize) -> anyhow::Result<String
     Ok(event)
 }
 
-// HTP-11
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser programs"]
 async fn query_that_nginx_refuses_repeats_no_write_of_another_tenant() -> anyhow::Result<()> {
@@ -150,7 +151,6 @@ async fn query_that_nginx_refuses_repeats_no_write_of_another_tenant() -> anyhow
     Ok(())
 }
 
-// HTP-11
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser programs"]
 async fn no_request_waits_for_the_streams_that_nginx_allows() -> anyhow::Result<()> {
@@ -166,7 +166,6 @@ async fn no_request_waits_for_the_streams_that_nginx_allows() -> anyhow::Result<
     Ok(())
 }
 
-// HTP-11
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser programs"]
 async fn error_of_a_server_that_needs_http2_names_the_setting() -> anyhow::Result<()> {
@@ -175,7 +174,7 @@ async fn error_of_a_server_that_needs_http2_names_the_setting() -> anyhow::Resul
     env.waits_because(&event, "`http2 = true`").await.map(drop)
 }
 
-// HTP-9
+/// An operator can leave the resolution of names, and thus the check of their addresses, to a proxy.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs"]
 async fn proxy_that_allows_names_gets_them() -> anyhow::Result<()> {
@@ -207,7 +206,7 @@ async fn proxy_that_allows_names_gets_them() -> anyhow::Result<()> {
     Ok(())
 }
 
-// HTP-9
+/// An operator can list hosts that count as the base URL when the API redirects to them with the same scheme and port.
 #[tokio::test(flavor = "multi_thread")]
 async fn redirect_keeps_the_credential_only_if_the_operator_allows_it() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;
@@ -261,7 +260,7 @@ async fn fill_lane_with_one_origin(limit: usize, settings: &str) -> anyhow::Resu
     Ok(())
 }
 
-// HTP-10
+/// Requests to one origin outside the base URL never occupy all of a lane's configured or initial in-flight limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn origin_that_hangs_leaves_half_of_the_lane() -> anyhow::Result<()> {
     fill_lane_with_one_origin(8, "in_flight_messages = 8").await
@@ -271,7 +270,6 @@ async fn origin_that_hangs_leaves_half_of_the_lane() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // HTP-10
     #[tokio::test(flavor = "multi_thread")]
     async fn origin_that_hangs_leaves_half_of_the_initial_limit() -> anyhow::Result<()> {
         fill_lane_with_one_origin(64, "").await

@@ -133,7 +133,6 @@ async fn check_reserved_slots(entries: &[Entry]) -> anyhow::Result<()> {
     Ok(())
 }
 
-// SCH-6, QCL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
     check_reserved_slots(&[Entry::Response]).await
@@ -149,13 +148,15 @@ async fn check_budget_and_slots(entries: &[Entry]) -> anyhow::Result<()> {
     Ok(())
 }
 
-// SCH-6, PRS-2
+/// A flow executes only in a slot of its queue class, and within its tenant's share and the drain budget. This applies
+/// both after a claim and when a waiting execution continues with a response.
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_budget_and_slots_bound_the_guests_that_compute() -> anyhow::Result<()> {
     check_budget_and_slots(&[Entry::Response]).await
 }
 
-// SCH-6, PRS-2
+/// Continuing with a response normally costs no extra commit. Under a drain budget that hosts share, every segment is
+/// claimed to keep the budget exact.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
@@ -167,7 +168,6 @@ async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SCH-6, QCL-5
 #[tokio::test(flavor = "multi_thread")]
 async fn slots_that_an_operator_has_set_are_exact_for_all_tenants_together() -> anyhow::Result<()> {
     for entry in [Entry::Claim, Entry::Response] {
@@ -191,7 +191,6 @@ async fn slots_that_an_operator_has_set_are_exact_for_all_tenants_together() -> 
     Ok(())
 }
 
-// PRS-2, OBS-1
 #[tokio::test(flavor = "multi_thread")]
 async fn runs_that_the_drain_budget_holds_count_as_denials() -> anyhow::Result<()> {
     const DECISIONS: &str = "forebay_claim_decisions_total";
@@ -236,7 +235,9 @@ async fn check_crowd_of_loops(entries: &[Entry]) -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-6
+/// An execution that is still waiting for a core after a bounded multiple of the flow deadline, in real time, gives its
+/// slot back and is postponed, which does not count as a failure. One execution at a time may keep its slot instead, so
+/// that an overloaded host still finishes some.
 #[tokio::test(flavor = "multi_thread")]
 async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
     check_crowd_of_loops(&[Entry::Response]).await
@@ -247,7 +248,6 @@ async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result
 mod extended {
     use super::*;
 
-    // SHR-6
     #[apply(one_and_two_hosts)]
     #[tokio::test(flavor = "multi_thread")]
     async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Result<()> {
@@ -277,7 +277,6 @@ mod extended {
         Ok(())
     }
 
-    // GST-2
     #[tokio::test(flavor = "multi_thread")]
     async fn waiting_for_a_core_fails_no_run() -> anyhow::Result<()> {
         for entry in [Entry::Claim, Entry::Response] {
@@ -287,27 +286,23 @@ mod extended {
         Ok(())
     }
 
-    // SCH-6, QCL-6
     #[apply(one_and_two_hosts)]
     #[tokio::test(flavor = "multi_thread")]
     async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
         check_reserved_slots(&ENTRIES).await
     }
 
-    // SCH-6, PRS-2
     #[tokio::test(flavor = "multi_thread")]
     async fn drain_budget_and_slots_bound_the_guests_that_compute() -> anyhow::Result<()> {
         check_budget_and_slots(&ENTRIES).await
     }
 
-    // SHR-6
     #[apply(one_and_two_hosts)]
     #[tokio::test(flavor = "multi_thread")]
     async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
         check_crowd_of_loops(&ENTRIES).await
     }
 
-    // GST-2
     #[apply(one_and_two_hosts)]
     #[tokio::test(flavor = "multi_thread")]
     async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {

@@ -121,7 +121,8 @@ impl Host {
     }
 }
 
-// DST-4
+/// A value that would silently change, such as an integer that would be rounded, is refused. So is an absent parameter.
+/// Results keep all their digits.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn values_survive_or_are_refused() -> anyhow::Result<()> {
@@ -174,7 +175,6 @@ async fn values_survive_or_are_refused() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-4
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn unusual_refusals_go_to_the_flow_within_its_limit() -> anyhow::Result<()> {
@@ -197,7 +197,6 @@ async fn unusual_refusals_go_to_the_flow_within_its_limit() -> anyhow::Result<()
     Ok(())
 }
 
-// DST-1, DST-2
 #[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow::Result<()> {
@@ -235,7 +234,6 @@ async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow:
     wait::until("expired results are deleted", async || host.results_kept(), |count| *count == 4).await.map(drop)
 }
 
-// DST-1
 #[tokio::test(flavor = "multi_thread")]
 async fn credential_without_a_login_is_reported_instead_of_tried() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;
@@ -251,7 +249,7 @@ async fn credential_without_a_login_is_reported_instead_of_tried() -> anyhow::Re
     Ok(())
 }
 
-// DST-1
+/// Gates, suspensions, credentials and the address guard apply to a database as they do to any destination.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_of_destinations_apply() -> anyhow::Result<()> {
@@ -303,7 +301,6 @@ async fn rules_of_destinations_apply() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-1
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn deadlocks_are_retried_and_a_slow_tenant_leaves_connections_free() -> anyhow::Result<()> {
@@ -329,7 +326,6 @@ async fn deadlocks_are_retried_and_a_slow_tenant_leaves_connections_free() -> an
     Ok(())
 }
 
-// DST-1
 #[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn timed_out_statements_count_against_the_connections() -> anyhow::Result<()> {
@@ -366,7 +362,6 @@ async fn timed_out_statements_count_against_the_connections() -> anyhow::Result<
     Ok(())
 }
 
-// DST-2
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn spellings_of_one_value_are_one_business_key() -> anyhow::Result<()> {
@@ -398,7 +393,6 @@ async fn spellings_of_one_value_are_one_business_key() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-2
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn late_refusals_leave_no_receipt() -> anyhow::Result<()> {
@@ -427,7 +421,8 @@ async fn late_refusals_leave_no_receipt() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-2, DST-3
+/// A write keeps the delivery guarantee under which it was stored, and waits visibly while its destination does not
+/// offer that guarantee. A destination without receipts reports that it is at-least-once.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn unconfirmed_write_waits_for_its_receipt_and_is_repeated_without_one() -> anyhow::Result<()> {
@@ -516,7 +511,9 @@ mod extended {
 
     use super::*;
 
-    // DST-2
+    /// A write commits together with a receipt, and therefore applies once despite kills, lost connections and
+    /// takeovers. After a rewind, it still applies once if the call is identical, and so does any row with a business
+    /// key.
     #[apply(local_servers_and_pgbouncer)]
     #[tokio::test(flavor = "multi_thread")]
     async fn counter_is_exact_under_faults() -> anyhow::Result<()> {

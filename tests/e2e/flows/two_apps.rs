@@ -30,7 +30,6 @@ async fn perform(env: &TestEnv, connection: Option<&str>, op: Value) -> anyhow::
     Ok(run["result"][0].take())
 }
 
-// APP-24, APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn apps_share_records_before_and_after_a_change_of_account() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare(MANIFEST, "").await?;

@@ -35,7 +35,7 @@ async fn start() -> anyhow::Result<TestEnv> {
 mod smoke {
     use super::*;
 
-    // URL-1, URL-2, RND-1
+    /// A guest's secure random bytes are the same in every attempt, journal replay, replay and dry run.
     #[tokio::test(flavor = "multi_thread")]
     async fn urls_and_random_bytes_are_the_same_after_a_crash_and_in_every_tool() -> anyhow::Result<()> {
         let mut env = start().await?;

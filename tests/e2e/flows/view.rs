@@ -1,4 +1,4 @@
-//! A run as its author sees it in the API, the CLI and the console (RUN-3, RUN-4).
+//! A run as its author sees it in the API, the CLI and the console.
 
 use anyhow::Context;
 use forebay_store::testing::create_database_url;
@@ -192,7 +192,8 @@ async fn check_timers_records_and_successors(env: &TestEnv) -> anyhow::Result<()
     Ok(())
 }
 
-// RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
+/// One API resource shows an execution's status, what it is waiting for and until when, its result or failure, its fuel
+/// and memory, its children, and its steps with their attempts. The size of that resource is bounded for any execution.
 #[tokio::test(flavor = "multi_thread")]
 async fn resource_shows_a_run_as_its_author_sees_it() -> anyhow::Result<()> {
     check_resource("", 205).await
@@ -219,7 +220,6 @@ async fn console_shows_what_a_flow_waits_for(browser: &Browser, env: &TestEnv) -
     Ok(())
 }
 
-// RUN-3, STP-8
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<()> {
@@ -264,7 +264,6 @@ async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<
     browser.close().await
 }
 
-// RUN-3, REC-1, CHD-4, CAN-1, STP-7
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
@@ -340,13 +339,11 @@ async fn console_lists_runs_with_their_tenants_whole_names(browser: &Browser, en
 mod extended {
     use super::*;
 
-    // RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
     #[tokio::test(flavor = "multi_thread")]
     async fn resource_shows_a_run_as_its_author_sees_it() -> anyhow::Result<()> {
         check_resource("", 250).await
     }
 
-    // RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn resource_is_the_same_on_servers() -> anyhow::Result<()> {

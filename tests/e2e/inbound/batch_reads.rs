@@ -88,7 +88,6 @@ fn write_secret(file: &Path, text: &str) -> anyhow::Result<()> {
     Ok(File::options().write(true).create_new(true).mode(0o600).open(file)?.write_all(text.as_bytes())?)
 }
 
-// CLM-3
 #[tokio::test(flavor = "multi_thread")]
 async fn company_with_same_id_does_not_supersede_contact() -> anyhow::Result<()> {
     let env = TestEnv::start().await?;
@@ -101,7 +100,7 @@ async fn company_with_same_id_does_not_supersede_contact() -> anyhow::Result<()>
     Ok(())
 }
 
-// GST-2: a bad key is isolated even when the error looks like a provider outage.
+/// A bad key is isolated even when the error looks like a provider outage.
 #[tokio::test(flavor = "multi_thread")]
 async fn contact_causing_500_is_isolated_and_retried() -> anyhow::Result<()> {
     let env = TestEnv::start_with("failures_max = 1").await?;
@@ -139,7 +138,6 @@ async fn throttled_read_is_retried() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GST-2, GST-4
 #[tokio::test(flavor = "multi_thread")]
 async fn misbehaving_provider_affects_only_its_events() -> anyhow::Result<()> {
     let env = TestEnv::start().await?;
@@ -173,7 +171,6 @@ async fn misbehaving_provider_affects_only_its_events() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GST-5
 #[tokio::test(flavor = "multi_thread")]
 async fn verify_uses_recorded_reads_across_restarts() -> anyhow::Result<()> {
     let mut env = TestEnv::start().await?;
@@ -235,7 +232,6 @@ fn hex(id: &str) -> &str {
 mod smoke {
     use super::*;
 
-    // ADM-4, ADM-5, ADM-6, GST-2
     #[tokio::test(flavor = "multi_thread")]
     async fn contact_reads_are_batched() -> anyhow::Result<()> {
         let mut env = TestEnv::start().await?;

@@ -25,7 +25,7 @@ async fn assert_no_repairs(harness: &Harness) -> anyhow::Result<()> {
     Ok(())
 }
 
-// ADM-6, ADM-7, CLM-8
+/// A malformed element never affects the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_event_is_isolated_and_odd_batches_are_stored() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["hostile"]).await?;
@@ -53,7 +53,6 @@ async fn bad_event_is_isolated_and_odd_batches_are_stored() -> anyhow::Result<()
 mod smoke {
     use super::*;
 
-    // ADM-6, CLM-3, COA-2
     #[tokio::test(flavor = "multi_thread")]
     async fn batched_events_run_in_arrival_order() -> anyhow::Result<()> {
         let mut harness = Harness::start(&["hostile"]).await?;

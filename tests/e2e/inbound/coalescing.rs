@@ -76,13 +76,12 @@ async fn assert_coalesces(route: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-// COA-3
 #[tokio::test(flavor = "multi_thread")]
 async fn burst_coalesces_to_latest_projection() -> anyhow::Result<()> {
     assert_coalesces("projection").await
 }
 
-// COA-3, CLM-5: the host is killed while the active generation is being retried.
+/// The host is killed while the active generation is being retried.
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_projection_survives_crash() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["hostile"]).await?;
@@ -111,7 +110,6 @@ async fn queued_projection_survives_crash() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // COA-1, COA-2
     #[tokio::test(flavor = "multi_thread")]
     async fn burst_coalesces_to_latest_per_source() -> anyhow::Result<()> {
         assert_coalesces("latest").await

@@ -177,7 +177,6 @@ async fn send_batches(intake: SocketAddr, batches: Range<usize>) -> anyhow::Resu
 mod smoke {
     use super::*;
 
-    // OWN-6, OWN-10
     #[tokio::test(flavor = "multi_thread")]
     async fn operator_cuts_over_from_a_worker_that_uses_the_api() -> anyhow::Result<()> {
         let harness = Harness::start(&["hostile"]).await?;
@@ -215,7 +214,6 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // OWN-2, OWN-3, OWN-5, OWN-8, OWN-10, STA-2
     #[apply(servers_but_oceanbase)]
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs legacy_worker"]

@@ -31,7 +31,6 @@ async fn post(address: SocketAddr, path: &str, headers: &[(&str, String)], body:
     Ok(Connection::open(address).await?.send(request.body(body.into())?).await?.status)
 }
 
-// FWD-4
 #[tokio::test(flavor = "multi_thread")]
 async fn query_is_stored_and_forwarded_without_secrets() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], &GITHUB.replace(", 'notifications'", "")).await?;
@@ -61,7 +60,6 @@ async fn query_is_stored_and_forwarded_without_secrets() -> anyhow::Result<()> {
     Ok(())
 }
 
-// FWD-4
 #[tokio::test(flavor = "multi_thread")]
 async fn long_query_and_header_are_forwarded_whole() -> anyhow::Result<()> {
     let harness = Harness::start_with(&[], "[forward.github]\nverify = 'github'\nto = ['sink']").await?;
@@ -76,7 +74,6 @@ async fn long_query_and_header_are_forwarded_whole() -> anyhow::Result<()> {
     Ok(())
 }
 
-// FWD-2
 #[tokio::test(flavor = "multi_thread")]
 async fn each_start_applies_the_configuration() -> anyhow::Result<()> {
     let mut harness = Harness::start_with(&[], GITHUB).await?;
@@ -112,7 +109,6 @@ async fn each_start_applies_the_configuration() -> anyhow::Result<()> {
     Ok(())
 }
 
-// FWD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn every_preset_opens_its_route_and_handshake() -> anyhow::Result<()> {
     let mut tables = Vec::new();
@@ -172,7 +168,6 @@ async fn configuration_errors_say_what_to_do() -> anyhow::Result<()> {
     Ok(())
 }
 
-// FWD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn command_needs_nothing_but_the_binary() -> anyhow::Result<()> {
     let (directory, sink) = (tempfile::tempdir()?, Sink::start().await?);
@@ -201,7 +196,6 @@ async fn command_needs_nothing_but_the_binary() -> anyhow::Result<()> {
     Ok(host.kill().await?)
 }
 
-// FWD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_events_follow_a_corrected_url() -> anyhow::Result<()> {
     let (directory, sink) = (tempfile::tempdir()?, Sink::start().await?);
@@ -227,7 +221,6 @@ async fn pending_events_follow_a_corrected_url() -> anyhow::Result<()> {
     Ok(host.kill().await?)
 }
 
-// FWD-2
 #[tokio::test(flavor = "multi_thread")]
 async fn manifest_alone_is_a_pack_that_outlives_restarts() -> anyhow::Result<()> {
     let mut harness = Harness::start(&[]).await?;
@@ -249,7 +242,7 @@ async fn manifest_alone_is_a_pack_that_outlives_restarts() -> anyhow::Result<()>
     Ok(())
 }
 
-// ADM-5
+/// A pack is installed only if each of its routes has a dedup key, or says that it has none.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_route_names_its_dedup_key_or_says_that_it_has_none() -> anyhow::Result<()> {
     let mut harness = Harness::start(&[]).await?;
@@ -290,7 +283,6 @@ async fn activation_warns_of_missing_secrets_and_destinations() -> anyhow::Resul
     Ok(())
 }
 
-// FWD-2
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn forward_closes_once_no_live_host_has_it() -> anyhow::Result<()> {
@@ -306,7 +298,6 @@ async fn forward_closes_once_no_live_host_has_it() -> anyhow::Result<()> {
     Ok(())
 }
 
-// FWD-3
 #[tokio::test(flavor = "multi_thread")]
 async fn runtime_tenant_gets_a_forward_only_by_name() -> anyhow::Result<()> {
     let harness =
@@ -321,7 +312,6 @@ async fn runtime_tenant_gets_a_forward_only_by_name() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // FWD-1
     #[tokio::test(flavor = "multi_thread")]
     async fn matching_events_reach_every_destination_unchanged() -> anyhow::Result<()> {
         let harness = Harness::start_with(&[], &format!("{GITHUB}order_by = '/id'")).await?;

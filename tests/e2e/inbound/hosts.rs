@@ -14,7 +14,6 @@ fn shared_database() -> String {
     format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", Backend::current().create_database())
 }
 
-// FWD-2, ACC-3
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn successor_with_a_new_directory_drops_what_its_file_lacks() -> anyhow::Result<()> {
@@ -31,7 +30,8 @@ async fn successor_with_a_new_directory_drops_what_its_file_lacks() -> anyhow::R
     Ok(())
 }
 
-// FWD-2
+/// When a host starts, it activates the forwards in its configuration, except an earlier version of a table whose
+/// active version a running host has.
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn older_table_applies_only_once_no_live_host_has_the_active_one() -> anyhow::Result<()> {
@@ -53,7 +53,6 @@ async fn older_table_applies_only_once_no_live_host_has_the_active_one() -> anyh
     Ok(())
 }
 
-// NTF-5
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn host_without_the_section_follows_the_notifications_of_the_others() -> anyhow::Result<()> {

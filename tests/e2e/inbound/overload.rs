@@ -5,7 +5,6 @@ use http::StatusCode;
 use crate::support::harness::{Harness, signed};
 use crate::support::partial_request::{PartialRequest, UPLOAD_BYTES};
 
-// ADM-1, ADM-2, ADM-8
 #[tokio::test(flavor = "multi_thread")]
 async fn byte_limit_evicts_the_oldest_stalled_upload() -> anyhow::Result<()> {
     let settings = "[intake]\ndeadline_ms = 300_000\n[memory]\nbuffers_mib = 128\n";
@@ -63,7 +62,8 @@ mod slow_disk {
         Ok(acknowledged)
     }
 
-    // ADM-2, ADM-3
+    /// Overload is detected before any durable work. No request waits indefinitely, and no socket is dropped instead of
+    /// receiving a response.
     #[tokio::test(flavor = "multi_thread")]
     async fn burst_gets_503_and_loses_nothing_that_was_acknowledged() -> anyhow::Result<()> {
         let settings = "[intake]\ndeadline_ms = 300_000\n[forward.github]\nverify = 'github'\nto = ['sink']\n";
@@ -87,7 +87,6 @@ mod slow_disk {
 mod smoke {
     use super::*;
 
-    // ADM-8
     #[tokio::test(flavor = "multi_thread")]
     async fn stalled_uploads_do_not_block_deliveries() -> anyhow::Result<()> {
         let harness = Harness::start_with(&["github"], "[intake]\ndeadline_ms = 300_000\n").await?;

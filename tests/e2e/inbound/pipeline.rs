@@ -44,7 +44,6 @@ fn hostile_commands() -> Vec<(Value, &'static str, &'static str)> {
 mod smoke {
     use super::*;
 
-    // ADM-3, MAT-1, GST-1, TL-4
     #[tokio::test(flavor = "multi_thread")]
     async fn github_samples_are_processed_end_to_end() -> anyhow::Result<()> {
         let mut harness = Harness::start(&["github"]).await?;
@@ -81,7 +80,6 @@ mod smoke {
         Ok(())
     }
 
-    // ADM-5
     #[tokio::test(flavor = "multi_thread")]
     async fn concurrent_duplicates_publish_one_message() -> anyhow::Result<()> {
         let harness = Harness::start(&["github"]).await?;
@@ -109,7 +107,6 @@ mod smoke {
         Ok(())
     }
 
-    // ADM-4
     #[tokio::test(flavor = "multi_thread")]
     async fn invalid_requests_are_rejected_and_not_stored() -> anyhow::Result<()> {
         let harness = Harness::start(&["github"]).await?;
@@ -132,7 +129,6 @@ mod smoke {
         Ok(())
     }
 
-    // GST-2, GST-3, SCH-5, CLM-7
     #[tokio::test(flavor = "multi_thread")]
     async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
         let mut harness = Harness::prepare(&["github", "hostile"], "[log]\nlevel = 'info,guest=info'\n").await?;

@@ -38,8 +38,8 @@ async fn work_item(harness: &Harness, event: &str) -> anyhow::Result<Value> {
     Ok(harness.admin().event(event).await?["runs"][0].clone())
 }
 
-// CLM-1, CLM-3, SCH-3: `event prioritize` rejects blocked and delayed items and says why. A backlog of such items must not
-// trigger a scheduler rebuild.
+/// `event prioritize` rejects blocked and delayed items and says why. A backlog of such items must not trigger a
+/// scheduler rebuild.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_backlog_keeps_order_and_scheduler() -> anyhow::Result<()> {
     let slow_retries = "retry_initial_ms = 600_000\nretry_max_ms = 600_000\nfailures_max";
@@ -82,7 +82,6 @@ async fn blocked_backlog_keeps_order_and_scheduler() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // CLM-1
     #[tokio::test(flavor = "multi_thread")]
     async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
         const EVENTS: usize = 60;

@@ -56,7 +56,7 @@ async fn start(packs: &[&str]) -> anyhow::Result<(Harness, HostProcess)> {
     Ok((harness, process))
 }
 
-// ACC-6
+/// Changed certificate files take effect without a restart, and unusable ones leave the previous certificate in use.
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_serve_https_and_reload_certificates() -> anyhow::Result<()> {
     let (harness, host) = start(&["github"]).await?;
@@ -108,7 +108,7 @@ async fn stall(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpStrea
     Ok(streams)
 }
 
-// ACC-6, ADM-8
+/// An unfinished handshake is subject to the limits on unfinished request headers.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_handshakes_are_evicted_and_time_out() -> anyhow::Result<()> {
     let (harness, host) = start(&[]).await?;

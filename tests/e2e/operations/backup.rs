@@ -64,7 +64,8 @@ async fn host_ahead_of_backup() -> anyhow::Result<(Harness, PathBuf, PathBuf)> {
     Ok((harness, data, backup))
 }
 
-// BAK-1
+/// A backup of the embedded store is a consistent snapshot that contains everything acknowledged before it began. It
+/// does not stop the host, and it is complete or absent.
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_under_load_is_consistent() -> anyhow::Result<()> {
     let harness = Harness::start(&["scripted"]).await?;
@@ -88,7 +89,7 @@ async fn backup_under_load_is_consistent() -> anyhow::Result<()> {
     Ok(())
 }
 
-// BAK-2
+/// No log, index or checkpoint of the old store is ever applied to the restored one.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()> {
     let checkpoints = tempfile::tempdir()?;
@@ -129,7 +130,7 @@ async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()>
     wait::until("each store has its own checkpoints", prefixes, |count| *count == 2).await.map(drop)
 }
 
-// BAK-2
+/// A restore refuses a store that is in use, and a backup that fails verification.
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_commands_change_nothing() -> anyhow::Result<()> {
     let (mut harness, data, backup) = host_ahead_of_backup().await?;
@@ -175,7 +176,7 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
     Ok(())
 }
 
-// BAK-3
+/// A restore also accepts a renamed backup, and a store that an earlier restore has set aside.
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_with_a_changed_byte_is_refused() -> anyhow::Result<()> {
     let (mut harness, data, backup) = host_ahead_of_backup().await?;
@@ -211,7 +212,6 @@ async fn backup_with_a_changed_byte_is_refused() -> anyhow::Result<()> {
     forebay("restore", &data, &replaced.join(DATABASE)).await.map(drop)
 }
 
-// BAK-2
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_of_another_deployment_replaces_only_an_unused_store() -> anyhow::Result<()> {
     let (_original, _, backup) = host_ahead_of_backup().await?;
@@ -229,7 +229,6 @@ async fn backup_of_another_deployment_replaces_only_an_unused_store() -> anyhow:
     Ok(())
 }
 
-// BAK-2
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs"]
 async fn killed_restore_leaves_the_old_or_the_new_store() -> anyhow::Result<()> {
@@ -273,7 +272,6 @@ async fn backup_refuses_a_store_that_the_configuration_has_replaced() -> anyhow:
     Ok(())
 }
 
-// MOV-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn move_that_fails_to_create_the_schema_keeps_hosts_out() -> anyhow::Result<()> {
@@ -297,7 +295,6 @@ async fn move_that_fails_to_create_the_schema_keeps_hosts_out() -> anyhow::Resul
 mod smoke {
     use super::*;
 
-    // BAK-2
     #[tokio::test(flavor = "multi_thread")]
     async fn restore_replaces_a_lost_or_corrupt_database() -> anyhow::Result<()> {
         let (mut harness, data, backup) = host_ahead_of_backup().await?;

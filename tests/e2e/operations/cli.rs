@@ -25,7 +25,6 @@ async fn rejections_diagnose_a_wrong_secret() -> anyhow::Result<()> {
     Ok(())
 }
 
-// PRG-2
 #[test]
 fn host_can_wait_for_its_database() -> anyhow::Result<()> {
     use std::io::BufRead as _;
@@ -119,7 +118,6 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
     Ok(())
 }
 
-// TL-5
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_and_reschedule_require_pending_message() -> anyhow::Result<()> {
     let harness = Harness::start(&["github"]).await?;
@@ -169,7 +167,6 @@ async fn exit_codes_match_error_kind() -> anyhow::Result<()> {
     Ok(())
 }
 
-// FLG-1
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_config_key_suggests_closest_match() -> anyhow::Result<()> {
     let harness = Harness::prepare(&["github"], "").await?;
@@ -237,7 +234,6 @@ async fn doctor_reports_a_missing_bucket() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // RPL-1
     #[tokio::test(flavor = "multi_thread")]
     async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
         let harness = Harness::start(&["github"]).await?;
@@ -297,7 +293,6 @@ mod smoke {
         Ok(())
     }
 
-    // TL-2, TL-7, WRK-3
     #[tokio::test(flavor = "multi_thread")]
     async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
         let harness = Harness::start(&["github"]).await?;

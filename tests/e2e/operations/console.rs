@@ -380,7 +380,7 @@ async fn rows(browser: &Browser, table: &str) -> anyhow::Result<Vec<Vec<String>>
     Ok(serde_json::from_value(browser.run(&script).await?)?)
 }
 
-// OBS-13
+/// The console leads from the failures of a flow to its runs, and from a run to its input and its error.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn failures_are_found_by_flow() -> anyhow::Result<()> {
@@ -481,7 +481,6 @@ async fn open_view(browser: &Browser, view: &str) -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // OBS-13
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs browser"]
     async fn failures_are_found_by_flow_among_a_thousand_runs() -> anyhow::Result<()> {

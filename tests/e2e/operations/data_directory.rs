@@ -18,7 +18,6 @@ fn run(data: &Path, arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-// SQL-10
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_leaves_no_lock_file_and_startup_names_an_unusable_one() -> anyhow::Result<()> {
     let harness = Harness::prepare(&[], "").await?;
@@ -34,7 +33,6 @@ async fn doctor_leaves_no_lock_file_and_startup_names_an_unusable_one() -> anyho
     Ok(())
 }
 
-// SQL-10
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn commands_of_root_leave_only_files_of_the_directorys_owner() -> anyhow::Result<()> {
@@ -59,7 +57,8 @@ async fn commands_of_root_leave_only_files_of_the_directorys_owner() -> anyhow::
     Ok(())
 }
 
-// SQL-9
+/// If a long read keeps SQLite's WAL above a size limit, the host reports it in the log and as a warning of `/readyz`.
+/// Once the read has ended, the file shrinks to that size without a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_that_a_reader_holds_is_reported_and_shrinks_afterwards() -> anyhow::Result<()> {
     let harness = Harness::start(&[]).await?;

@@ -33,7 +33,8 @@ pub(crate) async fn await_finding(host: &Harness, name: &str, text: &str) -> any
     wait::until(text, found, |found| found.contains(text)).await.map(drop)
 }
 
-// CRD-20
+/// If a host cannot decrypt a stored credential or secret, it reports a failure that names `credentials.key` in its
+/// log, `/readyz` and `forebay doctor`.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_or_wrong_key_is_a_failure_until_it_is_put_back() -> anyhow::Result<()> {
     const CHECK: &str = "encryption key";
@@ -68,7 +69,7 @@ async fn missing_or_wrong_key_is_a_failure_until_it_is_put_back() -> anyhow::Res
     Ok(())
 }
 
-// CRD-20
+/// A host generates a key only while nothing is stored encrypted.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_encrypted_with_another_key_is_not_replaced() -> anyhow::Result<()> {
     let mut host = Harness::start(&[]).await?;
@@ -151,7 +152,8 @@ async fn links_without_https_get_a_warning() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // RDY-8
+    /// `forebay doctor` says what a failover of the database server can lose, or that the database user lacks the
+    /// privileges to find out. If a failover can lose commits, `/readyz` has the same warning.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs postgres"]
     async fn replication_of_postgres_is_described() -> anyhow::Result<()> {
@@ -170,7 +172,6 @@ mod extended {
         assert_replication(&url, "ok", "no replica is connected").await
     }
 
-    // RDY-8
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs mariadb"]
     async fn replication_of_mariadb_is_described() -> anyhow::Result<()> {
@@ -183,7 +184,6 @@ mod extended {
         assert_replication(&url, "warning", "no replica has received").await
     }
 
-    // RDY-8
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs mysql"]
     async fn replication_of_mysql_is_unknown_without_a_privilege() -> anyhow::Result<()> {

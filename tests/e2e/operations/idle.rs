@@ -19,7 +19,8 @@ fn cost(server: &DatabaseServer) -> anyhow::Result<(usize, usize)> {
     Ok((count("LOG:  execute ") + count("LOG:  statement: "), count("UPDATE commit_witness")))
 }
 
-// WRK-4
+/// While nothing changes, a host on PostgreSQL with default settings sends at most 17 statements a second, and writes
+/// at most once every two seconds.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn idle_host_writes_only_its_heartbeat() -> anyhow::Result<()> {

@@ -165,7 +165,6 @@ fn migrate(url: &str) -> Command {
     command
 }
 
-// SQL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn impostor_does_not_get_the_password() -> anyhow::Result<()> {
     const NO_TLS: &[u8] = b"N";
@@ -207,7 +206,8 @@ async fn impostor_does_not_get_the_password() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // SQL-3
+    /// On PostgreSQL, a setting that protects the login is either honoured or refused, whether it is in the URL or in
+    /// the environment.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs postgres"]
     async fn logins_agree_with_psql() -> anyhow::Result<()> {
@@ -275,7 +275,6 @@ mod extended {
         Ok(())
     }
 
-    // SQL-3
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs postgres"]
     async fn certificates_are_verified_as_by_psql_except_where_listed() -> anyhow::Result<()> {

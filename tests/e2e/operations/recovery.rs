@@ -41,7 +41,8 @@ async fn deliver(harness: &Harness, events: u64, behavior: Value) -> anyhow::Res
     Ok(ids)
 }
 
-// RPL-3, RPL-4: `make campaign NAME=recovery` runs this with 10,000 events.
+/// A bulk replay applies to the matches of a search, in source order, and offers a dry-run count.
+/// `make campaign NAME=recovery` runs this with 10,000 events.
 #[tokio::test(flavor = "multi_thread")]
 async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result<()> {
     let total = std::env::var("FOREBAY_RECOVERY_EVENTS").map_or(Ok(300), |events| events.parse())?;
@@ -73,7 +74,6 @@ async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result
     Ok(())
 }
 
-// RPL-4
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> {
     let harness = Harness::start(&["hostile"]).await?;
@@ -94,7 +94,6 @@ async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> 
     Ok(())
 }
 
-// RPL-4
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
@@ -123,7 +122,6 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // RPL-4
     #[tokio::test(flavor = "multi_thread")]
     async fn messages_are_cancelled_and_redriven_by_filter() -> anyhow::Result<()> {
         let harness = Harness::start(&["hostile"]).await?;

@@ -75,7 +75,6 @@ async fn finish_databases(product: Option<Product>) -> anyhow::Result<()> {
     Ok(())
 }
 
-// COM-3
 #[test]
 fn pack_format_is_unchanged() -> anyhow::Result<()> {
     for release in release::directories() {
@@ -91,7 +90,8 @@ fn pack_format_is_unchanged() -> anyhow::Result<()> {
     Ok(())
 }
 
-// MIG-3
+/// A host, `migrate`, `doctor` and `restore` refuse a database whose migrations, finished or not, differ from the
+/// binary's.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_refuses_the_schema_of_another_build() -> anyhow::Result<()> {
     let mut harness = Harness::start(&[]).await?;
@@ -124,8 +124,11 @@ mod smoke {
     use super::*;
 
     forebay_testkit::on_backends! {
+        // A host opens the database of an earlier release, and finishes its runs and messages as that release would
+        // have. It repeats no finished step, keeps idempotency keys, recognizes duplicates, and can use the stored
+        // tokens, secrets and credentials. It keeps connections, parked events, schedules, records and notifications,
+        // and applies no SQL write again that has a receipt or a spent business key.
         [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-        // COM-2
         #[tokio::test(flavor = "multi_thread")]
         async fn database_is_opened_and_finished() -> anyhow::Result<()> {
             finish_databases(Backend::current().product()).await
@@ -137,7 +140,6 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // COM-3
     #[tokio::test(flavor = "multi_thread")]
     async fn pack_for_another_patch_version_of_the_interface_is_loaded() -> anyhow::Result<()> {
         let pack = PackFile::parse(&fs::read(pack_file(&release::directories()[0], PACKS[0]))?)?;

@@ -36,7 +36,6 @@ async fn backdate(harness: &Harness) -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // RET-1, RET-2, RET-5
     #[tokio::test(flavor = "multi_thread")]
     async fn retention_deletes_expired_rows_and_keeps_live_ones() -> anyhow::Result<()> {
         let mut harness = Harness::start_with(&["github"], "[retention]\nstart_after_seconds = 0\n").await?;

@@ -74,7 +74,6 @@ async fn draining_host_rejects_new_requests() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ADM-2
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_request_body_does_not_delay_shutdown() -> anyhow::Result<()> {
     // The request deadline exceeds the shutdown timeout, so waiting for the client would fail the shutdown.

@@ -117,7 +117,6 @@ async fn low_file_descriptor_limit_fails_startup() -> anyhow::Result<()> {
     harness.restart().await
 }
 
-// OBS-2
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_logs_effective_limits() -> anyhow::Result<()> {
     let harness = Harness::start(&["github"]).await?;

@@ -109,7 +109,9 @@ async fn run_event(harness: &Harness, id: &str) -> anyhow::Result<()> {
     wait::until("the run is done", state, |state| state == "succeeded").await.map(drop)
 }
 
-// GST-10
+/// A host validates and compiles a component only in a separate process with bounded memory and CPU time, and runs a
+/// bounded number of such processes. A component that exceeds a bound is rejected with an error that names the bound,
+/// while intake and the other packs keep running.
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;
@@ -148,7 +150,8 @@ async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()
     Ok(())
 }
 
-// GST-10
+/// If a compilation is cut short for another reason, the pack is not rejected, and a stored generation is compiled
+/// again.
 #[tokio::test(flavor = "multi_thread")]
 async fn compiler_is_isolated_restarted_and_ends_with_its_host() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;

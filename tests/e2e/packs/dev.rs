@@ -118,7 +118,6 @@ fn scripted_pack(dir: &Path, tables: &str) -> anyhow::Result<PathBuf> {
     Ok(sources)
 }
 
-// GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -147,7 +146,6 @@ async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-1
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn statements_run_on_the_database_that_the_author_names() -> anyhow::Result<()> {
@@ -178,7 +176,6 @@ async fn statements_run_on_the_database_that_the_author_names() -> anyhow::Resul
     Ok(())
 }
 
-// DST-1
 #[test]
 #[ignore = "needs postgres"]
 fn fixtures_run_statements_on_the_database_that_the_author_names() -> anyhow::Result<()> {
@@ -235,7 +232,6 @@ async fn unknown_fixture_error_lists_available_ones() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ADM-4
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -253,7 +249,6 @@ async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ADM-10, ADM-11
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_signs_tokens_in_the_header_the_query_and_the_body() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -321,7 +316,6 @@ async fn dev_with_a_configuration_sends_real_steps() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SIG-1, SIG-4
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_shows_how_to_continue_a_waiting_run() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -344,7 +338,6 @@ async fn dev_shows_how_to_continue_a_waiting_run() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-15
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_sends_steps_with_the_connection_and_the_preset_of_an_app() -> anyhow::Result<()> {
     let (dir, sink) = (tempfile::tempdir()?, Sink::start().await?);
@@ -383,7 +376,6 @@ async fn dev_sends_steps_with_the_connection_and_the_preset_of_an_app() -> anyho
 mod smoke {
     use super::*;
 
-    // SIG-1
     #[tokio::test(flavor = "multi_thread")]
     async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
@@ -428,7 +420,6 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // GST-6
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
@@ -492,7 +483,6 @@ mod extended {
         Ok(())
     }
 
-    // GST-6
     #[tokio::test(flavor = "multi_thread")]
     async fn rust_edits_are_rebuilt_and_their_errors_reported() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;

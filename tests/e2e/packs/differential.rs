@@ -27,7 +27,6 @@ fn script(name: &str) -> Command {
     command
 }
 
-// SLP-2, STP-5, STP-11, STP-12, STP-15
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
 async fn host_agrees_with_node_despite_faults() -> anyhow::Result<()> {
@@ -66,14 +65,12 @@ async fn compare_on_host(mode: &str, replay_percent: u8, programs: u32) -> anyho
 mod extended {
     use super::*;
 
-    // SLP-2, STP-12, STP-15
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn host_agrees_with_node() -> anyhow::Result<()> {
         compare_on_host("calm", 0, 50).await
     }
 
-    // SLP-2, STP-12, STP-15
     #[tokio::test]
     #[ignore = "needs node"]
     async fn fixtures_agree_with_node() -> anyhow::Result<()> {
@@ -84,7 +81,6 @@ mod extended {
         Ok(())
     }
 
-    // SLP-2, STP-5, STP-11, STP-12, STP-15
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn fifty_programs_agree_with_node_despite_faults() -> anyhow::Result<()> {

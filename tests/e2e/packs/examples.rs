@@ -103,7 +103,6 @@ async fn start_host() -> anyhow::Result<Harness> {
     Ok(harness)
 }
 
-// ADM-4, ADM-5, GST-1
 #[tokio::test(flavor = "multi_thread")]
 async fn examples_match_fixtures_and_reject_forgeries() -> anyhow::Result<()> {
     let harness = start_host().await?;

@@ -38,7 +38,8 @@ fn fixtures_are_compared_and_blessed() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GST-12
+/// The unit tests of a JavaScript pack run in the pack's engine, with its globals, modules and locales. They cannot
+/// reach the network.
 #[test]
 #[ignore = "needs node"]
 fn typescript_pack_reports_failed_unit_tests_and_syntax_errors() -> anyhow::Result<()> {

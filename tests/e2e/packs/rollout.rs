@@ -64,7 +64,6 @@ async fn deliver(harness: Arc<Harness>, client: usize, stop: Arc<AtomicBool>) ->
     Ok(events)
 }
 
-// GST-6, MAT-2
 #[tokio::test(flavor = "multi_thread")]
 async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
     activate_under_load(4).await
@@ -127,7 +126,6 @@ async fn activate_under_load(activations: u32) -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // GST-6, MAT-2
     #[tokio::test(flavor = "multi_thread")]
     async fn fifty_activations_lose_and_leak_nothing() -> anyhow::Result<()> {
         activate_under_load(50).await

@@ -128,7 +128,6 @@ fn assert_same_run(real: &Value, fixture: &Value, preview: &Value) {
     assert_eq!(details(fixture), details(preview));
 }
 
-// GST-5, SLP-2, STP-15, STP-12, REC-1, CHD-4, CAN-1
 #[tokio::test]
 async fn tools_reproduce_clocks_timers_aborts_records_and_successors() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -192,7 +191,6 @@ macro_rules! servers_in_extended {
     };
 }
 
-// STP-8, STP-13
 #[apply(servers_in_extended)]
 #[tokio::test(flavor = "multi_thread")]
 async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
@@ -228,7 +226,6 @@ async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-13
 #[tokio::test]
 async fn large_journal_is_paged_by_size_and_refused_as_a_fixture() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "steps = 33").await?;
@@ -278,7 +275,6 @@ fn wait_for(key: &str) -> Value {
     json!({"wait": {"name": "go", "key": key}})
 }
 
-// GST-5, STP-7
 #[tokio::test]
 async fn tools_reproduce_waits_children_and_cancellation() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -330,7 +326,6 @@ fn change_manifest(host: &Harness, change: impl FnOnce(&str) -> String) -> anyho
     Ok(fs::write(dir.join("new.fpk"), PackFile::encode(&manifest, &pack.component)?)?)
 }
 
-// STP-6, STP-7
 #[tokio::test]
 async fn preview_applies_the_maximum_age() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -341,7 +336,6 @@ async fn preview_applies_the_maximum_age() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-7
 #[tokio::test]
 async fn preview_counts_the_failures_that_the_executor_finds() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -360,7 +354,6 @@ async fn preview_counts_the_failures_that_the_executor_finds() -> anyhow::Result
     Ok(())
 }
 
-// GST-6, STP-7
 #[tokio::test]
 async fn preview_runs_a_timer_whose_route_is_gone() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -374,7 +367,6 @@ async fn preview_runs_a_timer_whose_route_is_gone() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-7, STP-12
 #[tokio::test]
 async fn preview_shows_a_new_sleep_that_loses_its_race_as_withdrawn() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -385,7 +377,6 @@ async fn preview_shows_a_new_sleep_that_loses_its_race_as_withdrawn() -> anyhow:
     Ok(())
 }
 
-// STP-7
 #[tokio::test]
 async fn fixture_of_a_replay_measures_its_age_from_the_replay() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -398,7 +389,6 @@ async fn fixture_of_a_replay_measures_its_age_from_the_replay() -> anyhow::Resul
     Ok(())
 }
 
-// RPL-6
 #[tokio::test]
 async fn drain_checks_a_run_with_the_state_that_it_has_recorded() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -413,7 +403,6 @@ async fn drain_checks_a_run_with_the_state_that_it_has_recorded() -> anyhow::Res
     Ok(())
 }
 
-// RPL-6
 #[tokio::test]
 async fn drain_blames_the_changed_write_of_a_race() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -431,7 +420,6 @@ async fn drain_blames_the_changed_write_of_a_race() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RPL-6
 #[tokio::test]
 async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -459,7 +447,6 @@ async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RPL-6, STP-7
 #[tokio::test]
 async fn forecast_of_a_replay_from_a_step_guards_the_writes_on_both_sides() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
@@ -482,7 +469,6 @@ async fn forecast_of_a_replay_from_a_step_guards_the_writes_on_both_sides() -> a
 mod smoke {
     use super::*;
 
-    // GST-5
     #[tokio::test]
     async fn preview_diffs_requests_without_sending() -> anyhow::Result<()> {
         let host = Harness::start(&["scripted"]).await?;
@@ -507,7 +493,6 @@ mod smoke {
         Ok(())
     }
 
-    // GST-5, CRD-7
     #[tokio::test]
     async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
         let host = Harness::start(&["scripted"]).await?;
@@ -542,7 +527,8 @@ mod smoke {
         Ok(())
     }
 
-    // RPL-6
+    /// A drain does not move an execution that would have to start over, change a write that has succeeded or go on
+    /// without it.
     #[apply(all_but_oceanbase)]
     #[tokio::test(flavor = "multi_thread")]
     async fn drain_moves_only_runs_that_can_go_on() -> anyhow::Result<()> {
@@ -567,7 +553,7 @@ mod smoke {
             cli(&host, &format!("run signal scripted go {key} --tenant demo")).await?;
             let event = ended(&host, run).await?;
             assert!(latest_run(&event)["status"] == "succeeded" && latest_run(&event)["generation"] == 2, "{event}");
-            assert_eq!(event["runs"].as_array().map(Vec::len), Some(1), "a drain creates no run (GEN-4)");
+            assert_eq!(event["runs"].as_array().map(Vec::len), Some(1), "a drain creates no run");
         }
         assert_eq!(ended(&host, &parent).await?["runs"][0]["note"], r#"["result 3"]"#);
         assert_eq!(host.sink.received().len(), 5);

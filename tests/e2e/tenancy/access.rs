@@ -96,7 +96,6 @@ fn is_on_disk(harness: &Harness, text: &str) -> bool {
     files.iter().any(|file| String::from_utf8_lossy(&std::fs::read(file).unwrap()).contains(text))
 }
 
-// ACC-1
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_hashed_durable_and_expire() -> anyhow::Result<()> {
     let (mut harness, root) = start(&[], "").await?;
@@ -114,7 +113,7 @@ async fn tokens_are_hashed_durable_and_expire() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-1, ACC-5
+/// The other hosts refuse a revoked token after their next poll.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
@@ -129,7 +128,6 @@ async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn bindings_are_removed_with_their_destination() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -143,7 +141,7 @@ async fn bindings_are_removed_with_their_destination() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-3
+/// A message fails for lack of a binding only if the store confirms that there is none.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyhow::Result<()> {
@@ -161,7 +159,6 @@ async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyho
     Ok(())
 }
 
-// TEN-9
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_are_paged_across_tenants() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -191,7 +188,6 @@ async fn lists_are_paged_across_tenants() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -215,7 +211,8 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
     Ok(())
 }
 
-// ACC-3, ACC-12
+/// A rule about a header name also applies to every spelling with other punctuation, such as `forebay.tenant` or
+/// `webhook_id`. Only a pack can set the headers with which proxies override a request's method, target or client.
 #[tokio::test(flavor = "multi_thread")]
 async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -255,7 +252,6 @@ async fn removing_a_tenants_destination_removes_its_gates() -> anyhow::Result<()
     Ok(())
 }
 
-// ACC-1
 #[tokio::test(flavor = "multi_thread")]
 async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -283,7 +279,6 @@ async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()
     Ok(())
 }
 
-// ACC-2
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_see_no_responses_or_pause_reasons_of_shared_destinations() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -321,7 +316,7 @@ async fn lost_encryption_key_is_not_replaced_silently() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-4
+/// A tenant's tokens are refused once its deletion starts, and do not apply to a later tenant of the same name.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -339,7 +334,6 @@ async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-5
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_entries_expire_and_precede_every_change() -> anyhow::Result<()> {
     let (mut harness, root) = start(&[], "[retention]\nstart_after_seconds = 0").await?;
@@ -365,7 +359,9 @@ async fn audit_entries_expire_and_precede_every_change() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // ACC-3
+    /// A token cannot obtain a wider role, tenant scope or lifetime than its own. A tenant's token cannot choose or
+    /// redirect shared credentials and secrets, send to a shared destination that is not bound to the tenant, or change
+    /// the limits that were set for the tenant.
     #[tokio::test(flavor = "multi_thread")]
     async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
         let (_harness, root) = start(&[], "").await?;
@@ -412,7 +408,6 @@ mod smoke {
         Ok(())
     }
 
-    // ACC-5, OBS-3
     #[tokio::test(flavor = "multi_thread")]
     async fn audit_log_records_changes_and_denials_without_secrets() -> anyhow::Result<()> {
         const SECRET: &str = "sk_4eC39HqLyjWDarjtT1zd";

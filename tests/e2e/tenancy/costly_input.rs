@@ -1,4 +1,4 @@
-//! Small inputs from a tenant and its servers that ask the host for much work (SHR-8).
+//! Small inputs from a tenant and its servers that ask the host for much work.
 
 use std::io::Write;
 
@@ -53,7 +53,6 @@ async fn attempt(tenant: &Tenant, url: String) -> anyhow::Result<Value> {
     tenant.call("GET", &format!("messages/{id}"), &Value::Null).await?.json()
 }
 
-// SHR-8
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_that_would_multiply_are_refused() -> anyhow::Result<()> {
     let (_harness, tenant) = start().await?;
@@ -89,7 +88,6 @@ async fn settings_that_would_multiply_are_refused() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-8
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_token_is_not_kept() -> anyhow::Result<()> {
     let (harness, tenant) = start().await?;
@@ -107,7 +105,6 @@ async fn oversized_token_is_not_kept() -> anyhow::Result<()> {
     Ok(())
 }
 
-// HTP-3, SHR-8
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_blocks_are_not_decoded_to_their_end() -> anyhow::Result<()> {
     let gzip = |bytes: &[u8]| {
@@ -124,7 +121,6 @@ async fn empty_blocks_are_not_decoded_to_their_end() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-8
 #[tokio::test(flavor = "multi_thread")]
 async fn interim_responses_are_not_skipped_without_end() -> anyhow::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -143,7 +139,6 @@ async fn interim_responses_are_not_skipped_without_end() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-8
 #[tokio::test(flavor = "multi_thread")]
 async fn long_redirect_is_not_followed() -> anyhow::Result<()> {
     let location = format!("?{}", "b&".repeat(10_000));
@@ -154,7 +149,6 @@ async fn long_redirect_is_not_followed() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-8
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_that_issue_each_other_are_not_tried_in_every_order() -> anyhow::Result<()> {
     // All have the same name, so each could be the issuer of any other.

@@ -169,7 +169,8 @@ async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // CRD-1, CRD-2, CRD-3, CRD-4, CRD-7
+    /// The host adds a credential at send time. The credential never reaches a guest, a message row, a journal, a log
+    /// or an API response. Without a usable credential, the tenant's messages wait and spend no attempts.
     #[tokio::test]
     async fn tenant_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
         const KEY: &str = "key-of-tenant";
@@ -222,7 +223,6 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // CRD-5, CRD-6, CRD-8, OBS-7
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs mariadb node oauth"]
     async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()> {

@@ -50,7 +50,7 @@ async fn wait_for_held_run(host: &Harness) -> Result<()> {
     Ok(())
 }
 
-// QUO-4
+/// The timers continue once there is room.
 #[tokio::test(flavor = "multi_thread")]
 async fn timers_wait_while_a_tenant_is_far_over_its_quota() -> Result<()> {
     let (host, token) = start_with_tenant(Harness::prepare(&["scripted"], "").await?).await?;
@@ -67,7 +67,6 @@ async fn timers_wait_while_a_tenant_is_far_over_its_quota() -> Result<()> {
     Ok(())
 }
 
-// QUO-4
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_far_over_its_quota_can_cancel_messages_and_revoke_tokens() -> Result<()> {
     let (host, token) = start_with_tenant(Harness::prepare(&[], "").await?).await?;
@@ -83,7 +82,8 @@ async fn tenant_far_over_its_quota_can_cancel_messages_and_revoke_tokens() -> Re
     Ok(())
 }
 
-// QUO-4
+/// However far a tenant is over its quota, its tokens can read and delete what is their own. The audit log then keeps
+/// only a token's last call of each operation in a minute.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_can_always_free_space() -> Result<()> {
     let (host, token) = start_with_tenant(Harness::prepare(&["scripted"], "").await?).await?;
@@ -109,7 +109,8 @@ async fn tenant_can_always_free_space() -> Result<()> {
     Ok(())
 }
 
-// TEN-10
+/// Every host refuses a disabled tenant's tokens, webhooks and sends with a retryable `tenant_disabled`. Its work is
+/// postponed, and continues once it is active again.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn disabled_tenant_is_refused_everywhere_and_loses_nothing() -> Result<()> {
@@ -146,7 +147,8 @@ async fn disabled_tenant_is_refused_everywhere_and_loses_nothing() -> Result<()>
 mod smoke {
     use super::*;
 
-    // QUO-2, QUO-3, QUO-5, SND-3
+    /// Once a tenant has reached its quota, its new webhooks, sends and replays are refused with `quota_exceeded` and
+    /// `Retry-After`. The operator is warned by an operational event, which no quota refuses.
     #[tokio::test(flavor = "multi_thread")]
     async fn suspended_tenant_cannot_store_more_than_its_quota() -> Result<()> {
         let settings = "[quota]\nstored_mib = 1\n[operational_events]\ndestination = 'sink'\ninterval_seconds = 1";

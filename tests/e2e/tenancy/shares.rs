@@ -71,7 +71,7 @@ pub(crate) async fn send_to_each(tenant: &Tenant, settings: Vec<Value>) -> anyho
     wait::until("every message has had an attempt", states, |states: &Vec<Value>| states.iter().all(is_attempted)).await
 }
 
-// ACC-8
+/// A response counts against its tenant's share of memory until it is written.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_hold_only_their_tenants_share_of_memory() -> anyhow::Result<()> {
     // Responses get 8 MiB.
@@ -97,7 +97,6 @@ async fn unread_responses_hold_only_their_tenants_share_of_memory() -> anyhow::R
     hostile.call("GET", unread_path, &Value::Null).await.map(drop)
 }
 
-// ACC-8, SND-3
 #[tokio::test(flavor = "multi_thread")]
 async fn withheld_bodies_hold_no_request_permits() -> anyhow::Result<()> {
     let mut harness = prepare(&[], "[intake]\nrequests_max = 16").await?;
@@ -117,7 +116,6 @@ async fn withheld_bodies_hold_no_request_permits() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-5
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_to_many_hosts_are_kept_alive() -> anyhow::Result<()> {
     let mut harness = prepare(&[], "").await?;
@@ -137,7 +135,6 @@ async fn connections_to_many_hosts_are_kept_alive() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // SHR-7
     #[tokio::test(flavor = "multi_thread")]
     async fn unanswered_names_do_not_fail_other_deliveries() -> anyhow::Result<()> {
         let mut harness = prepare(&[], "").await?;

@@ -71,7 +71,6 @@ pub(crate) async fn received(host: &Harness, count: usize) -> Result<Vec<String>
     Ok(paths)
 }
 
-// TEN-1, TEN-2, TEN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
     let host = Harness::start(&["github"]).await?;
@@ -127,7 +126,7 @@ async fn assert_waits_for_a_binding(host: &Harness, path: &str) -> Result<()> {
     Ok(())
 }
 
-// ACC-3
+/// Messages that are pending when the binding that chose their URL or credential is deleted wait for a new binding.
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_messages_wait_after_an_unbind() -> Result<()> {
     let host = Harness::start(&[]).await?;
@@ -152,7 +151,6 @@ async fn pending_messages_wait_after_an_unbind() -> Result<()> {
     Ok(())
 }
 
-// ACC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_messages_wait_after_their_binding_went_with_its_destination() -> Result<()> {
     let host = Harness::start(&[]).await?;
@@ -165,7 +163,6 @@ async fn pending_messages_wait_after_their_binding_went_with_its_destination() -
     Ok(())
 }
 
-// ACC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_of_a_binding_leaves_its_url_alone() -> Result<()> {
     let host = Harness::start(&[]).await?;
@@ -183,7 +180,7 @@ async fn rate_limit_of_a_binding_leaves_its_url_alone() -> Result<()> {
     Ok(())
 }
 
-// ACC-3
+/// A request to a binding's URL is signed with a shared secret only if the operator has marked that for all tenants.
 #[tokio::test(flavor = "multi_thread")]
 async fn bound_url_gets_no_signature_of_the_shared_secret() -> Result<()> {
     let host = Harness::start(&[]).await?;
@@ -203,7 +200,6 @@ async fn bound_url_gets_no_signature_of_the_shared_secret() -> Result<()> {
     Ok(())
 }
 
-// CRD-2
 #[tokio::test(flavor = "multi_thread")]
 async fn url_of_a_binding_is_stored_encrypted() -> Result<()> {
     const PATH: &str = "/the-token-of-a-hook";
@@ -230,7 +226,8 @@ async fn invalid_destination_shows_what_is_stored() -> Result<()> {
     Ok(())
 }
 
-// TEN-3
+/// A tenant's own destination accepts messages only from that tenant. It cannot reach the operator's private networks,
+/// sign with a secret file, or use a credential other than the tenant's.
 #[tokio::test(flavor = "multi_thread")]
 async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     let host = Harness::start(&["scripted"]).await?;
@@ -268,7 +265,6 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     Ok(())
 }
 
-// TEN-1, TEN-5
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn other_hosts_follow_a_tenant() -> Result<()> {
@@ -295,7 +291,9 @@ async fn other_hosts_follow_a_tenant() -> Result<()> {
 mod smoke {
     use super::*;
 
-    // TEN-1, TEN-4, TEN-6, TEN-7, TEN-8
+    /// Suspending a tenant loses nothing. Its input is still accepted. Its messages, steps, timers, schedules and
+    /// successors are postponed without spending attempts, also across restarts. A message addressed to a type becomes
+    /// one message for each of the sender's own destinations that subscribes to it.
     #[tokio::test(flavor = "multi_thread")]
     async fn tenant_is_created_suspended_and_erased() -> Result<()> {
         let mut host = start(Harness::prepare(&["scripted"], "").await?).await?;

@@ -1,4 +1,4 @@
-//! Fuzzes the tokens of callback URLs, which a run hands out so that another service can signal it once (SIG-4). The
+//! Fuzzes the tokens of callback URLs, which a run hands out so that another service can signal it once. The
 //! input is a URL.
 //!
 //! - A token has exactly one spelling, so a URL that has been used cannot be used again under another.

@@ -1,4 +1,4 @@
-//! Fuzzes the decompression of response bodies, as they arrive through the HTTP client (HTP-3).
+//! Fuzzes the decompression of response bodies, as they arrive through the HTTP client.
 //!
 //! The input is a line with a `Content-Encoding`, and bytes. These are tried as an encoded body, and as content to encode.
 //!

@@ -3,7 +3,7 @@
 //!
 //! The input is three lines with the JSON pointers of the event list, dedup key and source key, and a body.
 //!
-//! - Under every kind of rule, every body yields events with distinct IDs and keys that can be stored (ADM-7).
+//! - Under every kind of rule, every body yields events with distinct IDs and keys that can be stored.
 //! - A batch yields exactly its elements, in order. Any other body is kept byte for byte.
 //! - The streaming parser selects the same values as [`Value::pointer`].
 

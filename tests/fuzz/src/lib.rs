@@ -4,9 +4,12 @@
 //! *seeds* (example inputs) and on random mutations of them, which needs no instrumented build.
 //! `make campaign NAME=fuzz` drives the [`TARGETS`], which group related subjects, with libFuzzer.
 //!
-//! Every subject also fails if a small input costs much memory or CPU time (SHR-8). See [`Subject::check`].
+//! Every subject also fails if a small input costs much memory or CPU time. See [`Subject::check`].
 //!
 //! After fixing a bug that a target has found, add the input to the subject's seeds, without its first byte.
+//!
+//! Coverage does not guide the fuzzer through most code of dependencies. There is no sanitizer, and inputs have at most
+//! 8 KiB.
 
 pub mod accounts;
 pub mod callbacks;

@@ -1,4 +1,4 @@
-//! Fuzzes how the query string of a webhook is stored, and then added to the request that forwards it (FWD-4).
+//! Fuzzes how the query string of a webhook is stored, and then added to the request that forwards it.
 //!
 //! The input is a line with a destination's URL and a line with the query.
 //!

@@ -4,7 +4,7 @@
 //! The input is three lines with a base URL, a host pattern and the target of a `POST`. Each further line is a status, a
 //! space and a `Location`. These responses repeat until the chain ends.
 //!
-//! - A hop that carries the credential is below the base URL and keeps its parameters (CRD-3).
+//! - A hop that carries the credential is below the base URL and keeps its parameters.
 //! - Any other hop goes to a declared host, and no later one carries the credential.
 //! - A hop to another origin lacks the guest's own secrets.
 //! - A chain is bounded and never drops TLS, and its method changes only to a `GET` without a body.

@@ -1,4 +1,4 @@
-//! Fuzzes the signing of requests with AWS Signature Version 4, against a verifier that is implemented here (CRD-16).
+//! Fuzzes the signing of requests with AWS Signature Version 4, against a verifier that is implemented here.
 //!
 //! The input is three lines with the host of an endpoint, a guest's path and query, and its headers, and then a body.
 //!

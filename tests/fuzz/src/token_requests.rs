@@ -1,4 +1,4 @@
-//! Fuzzes how the options of an OAuth2 client, which may contain placeholders, expand to token requests (SHR-8).
+//! Fuzzes how the options of an OAuth2 client, which may contain placeholders, expand to token requests.
 //!
 //! The input is a line with a client as JSON, and a line with a refresh token.
 //!

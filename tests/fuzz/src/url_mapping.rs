@@ -5,9 +5,9 @@
 //!
 //! - Normalization yields printable ASCII without a password, and repeating it changes nothing.
 //! - A URL that gets the credential is below the base URL, for the WHATWG parser and for a server that decodes the path
-//!   before it normalizes it (CRD-3).
+//!   before it normalizes it.
 //! - A URL below the manifest's `url` stays below the operator's base URL, whatever that is.
-//! - Without `hosts`, no other URL has a destination, except an `http` link that is sent to its HTTPS base (URL-1).
+//! - Without `hosts`, no other URL has a destination, except an `http` link that is sent to its HTTPS base.
 
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::DeclaredDestination;

@@ -4,7 +4,7 @@
 //!
 //! - Both parsers find the same host and port, so no notation disguises an address as a name.
 //! - The SSRF guard denies every loopback, private and link-local address.
-//! - After normalization, a guest's path stays below the base URL and cannot override its parameters (CRD-3).
+//! - After normalization, a guest's path stays below the base URL and cannot override its parameters.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 // node compare.js DATABASE_URL prepare
 // FOREBAY_ADMIN_TOKEN=… node compare.js DATABASE_URL compare ADMIN_ADDRESS named|all
 //
-// Compares what a flow stores with what node-postgres or mysql2 stores (DST-4). `prepare` creates a table for each
+// Compares what a flow stores with what node-postgres or mysql2 stores. `prepare` creates a table for each
 // type, and prints the statements that the flow `store` of the pack `ts-programs` needs. `compare` puts each value into
 // the types that it names, or into all of them.
 

@@ -1,5 +1,5 @@
 //! Selects whether the hosts under test keep waiting runs in memory, or rebuild them by journal replay. Flows must
-//! behave the same either way (STP-11).
+//! behave the same either way.
 
 use anyhow::bail;
 

@@ -76,7 +76,6 @@ fn compare(repository: &Path, base: &str) -> Vec<String> {
     findings
 }
 
-// COM-1
 #[test]
 fn committed_migrations_and_recordings_are_unchanged() {
     if root().join(".git").exists() {

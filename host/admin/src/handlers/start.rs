@@ -426,7 +426,6 @@ mod tests {
         Parser { caller: Caller::root(), tenant, routes, env: Env::system() }
     }
 
-    // RUN-1
     #[test]
     fn input_is_kept_byte_for_byte() {
         let json = br#"{"pack":"jobs","flow":"export","input":{"b": 1.0,"a":12345678901234567890123}}"#;
@@ -437,7 +436,6 @@ mod tests {
         assert_eq!(parser.signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().webhook.events[0].body, "null");
     }
 
-    // RUN-1
     #[tokio::test]
     async fn key_of_a_run_whose_latest_execution_is_deleted_is_a_conflict() {
         let fixture = Fixture::new().await;
@@ -455,7 +453,6 @@ mod tests {
         assert!(error.to_string().contains("deleted by retention"), "{error}");
     }
 
-    // RUN-1, SIG-1
     #[test]
     fn bad_requests_get_clear_errors() {
         let (parser, long, mut errors) = (parser(), "x".repeat(1_023), String::new());

@@ -240,7 +240,6 @@ fn classify(blocked: Option<BlockReason>, status: Option<u16>, next_attempt: Opt
 mod tests {
     use super::*;
 
-    // RUN-6
     #[test]
     fn reason_of_a_lane_becomes_one_that_an_application_can_show() {
         let later = Some(Timestamp::MAX);

@@ -133,7 +133,6 @@ async fn large_body_is_truncated_at_char_boundary() {
     assert_eq!(actual["data"].as_str().unwrap().len(), BODY_DISPLAY_BYTES_MAX - 1);
 }
 
-// TL-5
 #[tokio::test]
 async fn cancel_is_idempotent_and_final() {
     let server = TestServer::start().await;
@@ -155,7 +154,6 @@ async fn cancel_is_idempotent_and_final() {
     .assert_eq(&format_response(&unknown));
 }
 
-// TL-5
 #[tokio::test]
 async fn cancel_and_reschedule_fail_after_publish_admission() {
     let server = TestServer::start().await;
@@ -169,7 +167,6 @@ async fn cancel_and_reschedule_fail_after_publish_admission() {
     }
 }
 
-// TL-5
 #[tokio::test]
 async fn reschedule_updates_due_time() {
     let server = TestServer::start().await;
@@ -182,7 +179,6 @@ async fn reschedule_updates_due_time() {
     assert_eq!(response["due_at"], "2030-01-01T00:01:30.000Z");
 }
 
-// CLM-8
 #[tokio::test]
 async fn only_dead_head_can_be_skipped() {
     let server = TestServer::start().await;
@@ -207,7 +203,6 @@ async fn only_dead_head_can_be_skipped() {
     assert_eq!(unknown.status, 404);
 }
 
-// RPL-1
 #[tokio::test]
 async fn replay_is_idempotent() {
     let server = TestServer::start().await;

@@ -14,7 +14,6 @@ fn status(response: &HttpResponse) -> Value {
     response.json().unwrap()["status"].take()
 }
 
-// RUN-2
 #[tokio::test]
 async fn waiting_requests_are_bounded_and_hold_no_request_permit() {
     let server = TestServer::start().await;
@@ -33,7 +32,6 @@ async fn waiting_requests_are_bounded_and_hold_no_request_permit() {
     assert!(responses.iter().all(|response| status(response) == "succeeded"));
 }
 
-// RUN-2
 #[tokio::test]
 async fn wait_ends_at_its_timeout_and_at_shutdown() {
     let server = TestServer::start().await;
@@ -51,7 +49,6 @@ async fn wait_ends_at_its_timeout_and_at_shutdown() {
     assert_eq!(status(&tokio::join!(get(&id, 60_000), stop).0), "queued");
 }
 
-// CAN-1, CAN-2, ACC-5
 #[tokio::test]
 async fn runs_are_cancelled_singly_and_in_batches() {
     let server = TestServer::start().await;

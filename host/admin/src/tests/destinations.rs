@@ -2,7 +2,6 @@
 
 use super::{TestServer, format_response};
 
-// LAN-6
 #[tokio::test]
 async fn destination_requests_are_validated_before_serving() {
     let server = TestServer::start().await;

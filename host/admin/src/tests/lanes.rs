@@ -62,7 +62,6 @@ impl TestServer {
     }
 }
 
-// LAN-3, OBS-4
 #[tokio::test]
 async fn gate_is_listed_and_reported_as_block_reason() {
     let server = TestServer::start().await;
@@ -104,7 +103,6 @@ async fn request_body_may_have_a_byte_order_mark() {
     assert!(refused.contains("must be a JSON object"), "{refused}");
 }
 
-// OBS-4
 #[tokio::test]
 async fn diagnosis_explains_future_and_dead_messages() {
     let server = TestServer::start().await;
@@ -122,7 +120,6 @@ async fn diagnosis_explains_future_and_dead_messages() {
     assert!(diagnosis["advice"].as_str().unwrap().contains("forebay message redrive"));
 }
 
-// LAN-3, RPL-4
 #[tokio::test]
 async fn redrive_single_message_and_batch_in_lane_order() {
     let server = TestServer::start().await;
@@ -151,7 +148,6 @@ async fn redrive_single_message_and_batch_in_lane_order() {
     }
 }
 
-// TL-6
 #[tokio::test]
 async fn operator_resolves_uncertain_message() {
     let server = TestServer::start().await;
@@ -167,7 +163,6 @@ async fn operator_resolves_uncertain_message() {
     assert_eq!(resolved["state"], json!("published"));
 }
 
-// TL-5, TL-6
 #[tokio::test]
 async fn uncertain_attempt_blocks_cancel_and_reschedule() {
     let server = TestServer::start().await;
@@ -189,7 +184,6 @@ async fn uncertain_attempt_blocks_cancel_and_reschedule() {
     assert_eq!((&resolved["state"], &resolved["uncertain_attempts"]), (&json!("failed"), &json!(0)));
 }
 
-// TL-7
 #[tokio::test]
 async fn shard_list_includes_owner() {
     let server = TestServer::start().await;
@@ -201,7 +195,6 @@ async fn shard_list_includes_owner() {
     assert_eq!((&shards[0]["checkpoint"], &shards[0]["withdrawals"]), (&Value::Null, &json!([])));
 }
 
-// TL-7
 #[test]
 fn shard_fault_describes_recovery_state() {
     let (shard, reason) = (ShardId(3), "test panic".to_owned());
@@ -217,7 +210,6 @@ fn shard_fault_describes_recovery_state() {
     }
 }
 
-// TL-2, TL-7
 #[tokio::test]
 async fn shard_list_includes_checkpoint_and_withdrawals() {
     let server = TestServer::start().await;

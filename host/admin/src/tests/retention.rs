@@ -6,7 +6,6 @@ use forebay_store::testing::{done, pack};
 
 use super::*;
 
-// RET-5
 #[tokio::test]
 async fn retention_reports_backlog_and_deletions() {
     let server = TestServer::start().await;
@@ -32,7 +31,6 @@ async fn retention_reports_backlog_and_deletions() {
     assert_eq!(after["retained"]["events"]["overdue"], 0);
 }
 
-// RET-5
 #[tokio::test]
 async fn not_found_errors_mention_retention_period() {
     let server = TestServer::start().await;
@@ -51,7 +49,6 @@ async fn not_found_errors_mention_retention_period() {
     }
 }
 
-// RET-9
 #[tokio::test]
 async fn tenant_can_name_a_pack_whose_first_generation_was_deleted() {
     let server = TestServer::start().await;

@@ -63,7 +63,6 @@ async fn preserves_frame_order_and_skips_trailers() {
     assert_eq!(collect(&mut body, 100, &mut upload(100)).await, Ok(Bytes::from_static(b"abc")));
 }
 
-// ADM-4
 #[tokio::test]
 async fn oversized_body_is_rejected() {
     assert_eq!(collected_len(mock_body(Some(11), &[]), 10, 1_000).await, Err(Rejection::TooLarge));
@@ -72,7 +71,6 @@ async fn oversized_body_is_rejected() {
     assert_eq!(collected_len(mock_body(None, &[5, 6]), 10, 1_000).await, Err(Rejection::TooLarge));
 }
 
-// ADM-4
 #[tokio::test]
 async fn interrupted_body_is_rejected() {
     let mut body = mock_body(Some(10), &[5]);
@@ -80,7 +78,6 @@ async fn interrupted_body_is_rejected() {
     assert_eq!(collected_len(body, 10, 1_000).await, Err(Rejection::Truncated));
 }
 
-// ADM-1
 #[tokio::test]
 async fn memory_is_reserved_incrementally_within_budget() {
     assert_eq!(collected_len(mock_body(Some(90_000), &[1]), 90_000, 2).await, Ok(1), "only received bytes count");

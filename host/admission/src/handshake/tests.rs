@@ -19,7 +19,6 @@ fn text_reply(body: &str) -> Option<Result<HandshakeReply, Rejection>> {
     Some(Ok(HandshakeReply::Text(body.to_owned())))
 }
 
-// ADM-4
 #[test]
 fn query_challenge_is_echoed_only_by_its_handshake() {
     assert_eq!(query_reply(&Handshake::Dropbox, Method::GET, "challenge=a%2Bb+c"), text_reply("a+b c"));
@@ -38,7 +37,6 @@ fn query_challenge_is_echoed_only_by_its_handshake() {
     }
 }
 
-// ADM-4
 #[test]
 fn meta_challenge_requires_valid_verify_token() {
     let respond = |token: &str| {
@@ -52,7 +50,6 @@ fn meta_challenge_requires_valid_verify_token() {
     assert_eq!(no_token, Some(Err(Rejection::HandshakeDenied)));
 }
 
-// ADM-4
 #[test]
 fn oversized_or_malformed_challenge_is_rejected() {
     let longest = "x".repeat(CHALLENGE_BYTES_MAX);
@@ -68,7 +65,6 @@ fn oversized_or_malformed_challenge_is_rejected() {
     assert_eq!(reply_to_body(&Handshake::Slack, body.as_bytes(), || None), Ok(None), "a signed body is stored");
 }
 
-// ADM-4
 #[test]
 fn x_and_zoom_tokens_are_signed() {
     let crc = query_reply(&Handshake::X, Method::GET, "crc_token=plain").unwrap().unwrap();
@@ -90,7 +86,6 @@ fn expected_hmac() -> Vec<u8> {
     HEXLOWER.decode(b"a237566e044b73e6a1e54bd59974547487fa5f8143025ce0d04d82e7ee4c5e34").unwrap()
 }
 
-// ADM-4
 #[test]
 fn body_handshakes_are_distinguished_from_webhooks() {
     let respond = |handshake: &Handshake, body: &str| reply_to_body(handshake, body.as_bytes(), || None).unwrap();

@@ -67,7 +67,7 @@ fn route_without_rules_requires_no_keys() {
     assert_eq!(extract(&route(None, None), &HeaderMap::new(), b"\xff"), keys(None, None));
 }
 
-// ADM-7
+/// An event without its key is stored anyway, because a duplicate is better than a loss.
 #[test]
 fn missing_dedup_key_is_flagged() {
     let missing = flagged(&[Anomaly::DedupKeyMissing]);
@@ -116,7 +116,7 @@ fn long_keys_are_hashed_and_stay_distinct() {
     assert!(first.starts_with("sha256:") && first.len() == 71 && first != second);
 }
 
-// QCL-1: The manifest determines the class at admission.
+/// The manifest determines the class at admission.
 #[test]
 fn queue_class_is_fixed_or_selected_by_value() {
     let class = |rule: QueueClassRule, request: &HeaderMap, body: &[u8]| {
@@ -140,7 +140,6 @@ fn queue_class_is_fixed_or_selected_by_value() {
     }
 }
 
-// ADM-5
 #[test]
 fn composite_key_is_unambiguous() {
     let rule = Some(KeyRule::Pointers(vec!["/a".to_owned(), "/b".to_owned()]));
@@ -179,7 +178,6 @@ fn form_headers(parameters: &str) -> HeaderMap {
     headers(&[(http::header::CONTENT_TYPE, content_type.as_bytes())])
 }
 
-// ADM-5
 #[test]
 fn form_fields_that_are_not_utf8_stay_distinct() {
     let both = route(field("id"), field("id"));
@@ -229,7 +227,6 @@ fn content_type_changes_no_dedup_key_no_account_and_no_signed_key() {
     assert_eq!(extract(&signed, &western, body), extract(&signed, &cyrillic, body));
 }
 
-// ADM-7
 #[test]
 fn form_payload_that_is_not_utf8_has_the_keys_of_its_json() {
     let none = HeaderMap::new();
@@ -240,7 +237,6 @@ fn form_payload_that_is_not_utf8_has_the_keys_of_its_json() {
     assert_eq!(extract(&by_pointer, &none, br#"payload={"name":"M%FCller","id":7}"#), keys(Some("7"), None));
 }
 
-// ADM-7
 #[test]
 fn half_of_a_surrogate_pair_elsewhere_does_not_hide_a_key() {
     let none = HeaderMap::new();

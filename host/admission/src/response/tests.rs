@@ -18,7 +18,6 @@ fn event_id(number: u8) -> EventId {
     EventId::new(Timestamp::from_millis(i64::from(number)), [number; 10])
 }
 
-// ADM-4
 #[tokio::test]
 async fn rejections_are_json_errors_with_unique_reasons() {
     let entropy = SeededEntropy::new(1);
@@ -33,7 +32,6 @@ async fn rejections_are_json_errors_with_unique_reasons() {
     }
 }
 
-// ADM-4
 #[tokio::test]
 async fn verification_failures_are_indistinguishable() {
     let entropy = SeededEntropy::new(1);
@@ -44,7 +42,7 @@ async fn verification_failures_are_indistinguishable() {
     assert_eq!(bodies.len(), 1, "{bodies:?}");
 }
 
-// ADM-2
+/// The `Retry-After` is 1 to 30 whole seconds.
 #[test]
 fn every_503_has_jittered_retry_after() {
     let entropy = SeededEntropy::new(7);
@@ -61,7 +59,6 @@ fn every_503_has_jittered_retry_after() {
     assert_eq!(delays, (1..=30).collect());
 }
 
-// ADM-3, ADM-5
 #[tokio::test]
 async fn receipt_lists_events_in_order() {
     let mut webhook = Accepted {

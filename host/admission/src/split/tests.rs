@@ -15,7 +15,6 @@ fn ok_strings<const N: usize>(elements: [&str; N]) -> Result<Vec<String>, Anomal
     Ok(elements.map(str::to_owned).to_vec())
 }
 
-// ADM-6
 #[test]
 fn elements_preserve_original_bytes() {
     let element = "{ \"b\":1e21,\t\"a\" : 9007199254740993, \"\\u2028\":\"é\" }";
@@ -26,7 +25,6 @@ fn elements_preserve_original_bytes() {
     assert_eq!(elements(r#"{"e":[1],"e":[2]}"#, "/e"), ok_strings(["2"]), "the last duplicate key wins");
 }
 
-// ADM-6, ADM-7
 #[test]
 fn missing_or_invalid_event_list_is_an_anomaly() {
     for body in ["{}", "[]", r#"{"events":[]}"#, r#"{"events":{}}"#, r#"{"events":"[1]"}"#, "1", "null"] {
@@ -37,7 +35,6 @@ fn missing_or_invalid_event_list_is_an_anomaly() {
     }
 }
 
-// ADM-6, ADM-7
 #[test]
 fn long_list_is_split_completely_up_to_the_limit() {
     let of_length = |elements: usize| split(format!("[{}2]", "1,".repeat(elements - 1)).into(), Some(&list("", 3)));

@@ -11,7 +11,6 @@ use super::fixture::{
 };
 use crate::IntakeOptions;
 
-// ADM-3, MAT-1
 #[tokio::test]
 async fn accepted_webhook_is_stored_and_matches_receipt() {
     let harness = Harness::start(Setup::default()).await;
@@ -44,7 +43,7 @@ async fn accepted_webhook_is_stored_and_matches_receipt() {
     assert_eq!(harness.response_count(202, "stored"), 1);
 }
 
-// ADM-3
+/// If a provider requires another response than `202`, the route defines it, and it follows the same durable commit.
 #[tokio::test]
 async fn empty_ack_is_sent_after_commit() {
     let route = Route {
@@ -62,7 +61,8 @@ async fn empty_ack_is_sent_after_commit() {
     assert_eq!((harness.response_count(204, "stored"), harness.response_count(204, "duplicate")), (1, 1));
 }
 
-// ADM-4
+/// A bad signature returns `401`, an unknown route `404` and an oversized body `413`. Each increments one
+/// low-cardinality counter.
 #[tokio::test]
 async fn rejections_are_counted_and_store_nothing() {
     let options = IntakeOptions { body_bytes_max: 100, ..Setup::default().options };
@@ -100,7 +100,6 @@ async fn rejections_are_counted_and_store_nothing() {
     assert_eq!(harness.metric("forebay_intake_bytes_in_flight"), 0.0);
 }
 
-// ADM-7
 #[tokio::test]
 async fn encoded_body_is_stored_and_flagged() {
     let harness = Harness::start(Setup::default()).await;
@@ -131,7 +130,8 @@ async fn webhook_without_source_key_is_stored_and_counted() {
     assert_eq!(harness.anomaly_count("source_key_missing"), 1);
 }
 
-// ADM-5
+/// Receiving the same webhook twice creates one Event. The second response has the same status as the first and reports
+/// `duplicate`.
 #[tokio::test]
 async fn resent_webhook_is_deduplicated() {
     let harness = Harness::start(Setup::default()).await;
@@ -145,7 +145,7 @@ async fn resent_webhook_is_deduplicated() {
     assert_eq!((harness.response_count(202, "stored"), harness.response_count(202, "duplicate")), (1, 1));
 }
 
-// ADM-5
+/// A webhook with a known dedup key and a different payload is acknowledged and kept, never rejected.
 #[tokio::test]
 async fn same_key_with_different_payload_is_new_event() {
     let harness = Harness::start(Setup::default()).await;
@@ -156,7 +156,6 @@ async fn same_key_with_different_payload_is_new_event() {
     assert_eq!(harness.metric(r#"forebay_intake_duplicates_total{kind="exact"}"#), 1.0);
 }
 
-// ADM-5
 #[tokio::test]
 async fn body_key_deduplicates_replay_with_forged_headers() {
     let routes = vec![preset_route("github", "dedup_key = 'body'")];
@@ -171,7 +170,6 @@ async fn body_key_deduplicates_replay_with_forged_headers() {
     assert_eq!(harness.metric(r#"forebay_intake_duplicates_total{kind="variant"}"#), 1.0);
 }
 
-// ADM-5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_duplicates_store_one_event() {
     const SENDERS: usize = 50;
@@ -187,7 +185,7 @@ async fn concurrent_duplicates_store_one_event() {
     }
 }
 
-// ADM-5: A webhook is identified by tenant, route and key.
+/// A webhook is identified by tenant, route and key.
 #[tokio::test]
 async fn dedup_keys_are_scoped_to_route() {
     let keyed = |path| Route { dedup_key: Some(KeyRule::Header(header_name("x-id"))), ..plain_route(path) };
@@ -199,7 +197,6 @@ async fn dedup_keys_are_scoped_to_route() {
     assert_eq!(harness.events().await.len(), 2);
 }
 
-// QCL-1
 #[tokio::test]
 async fn route_rule_assigns_queue_class() {
     let queue_class = QueueClassRule::ByValue {
@@ -218,7 +215,6 @@ async fn route_rule_assigns_queue_class() {
     assert_eq!(harness.claim_class(QueueClass::Default).await, 1);
 }
 
-// ADM-4
 #[tokio::test]
 async fn unusual_bodies_and_content_types_are_stored_verbatim() {
     let route = Route { ordering: Ordering::None, source_key: None, ..github_route("github") };
@@ -240,7 +236,6 @@ async fn unusual_bodies_and_content_types_are_stored_verbatim() {
     }
 }
 
-// ADM-4
 #[tokio::test]
 async fn large_body_is_validated_on_blocking_pool() {
     let harness = Harness::start(Setup::default()).await;
@@ -254,7 +249,7 @@ async fn large_body_is_validated_on_blocking_pool() {
     assert_eq!((events.len(), events[0].source_key.as_deref()), (1, Some("5")));
 }
 
-// ADM-4: The signed URL comes from configuration, never from the request.
+/// The signed URL comes from configuration, never from the request.
 #[tokio::test]
 async fn url_signature_uses_configured_public_url() {
     let route = || preset_route("hubspot", "");
@@ -286,7 +281,6 @@ async fn url_signature_uses_configured_public_url() {
     assert!(harness.events().await.is_empty());
 }
 
-// ADM-7
 #[tokio::test]
 async fn content_type_is_kept_whole_or_refused() {
     let harness = Harness::start(Setup::default()).await;
@@ -298,7 +292,6 @@ async fn content_type_is_kept_whole_or_refused() {
     assert_eq!(Vec::from_iter(harness.events().await.iter().map(|event| event.content_type.len())), [1_024]);
 }
 
-// ADM-7, FWD-4
 #[tokio::test]
 async fn query_is_kept_whole_or_refused() {
     let harness = Harness::start(Setup::default()).await;

@@ -37,7 +37,6 @@ fn fallbacks(harness: &Harness, reason: &str) -> f64 {
     harness.metric(&format!(r#"forebay_intake_fallbacks_total{{reason="{reason}"}}"#))
 }
 
-// ANS-1
 #[tokio::test]
 async fn constant_is_sent_once_the_event_is_stored() {
     let route = Route { response: AckResponse::Constant(xml(200, "<Response/>")), ..plain_route("sms") };
@@ -47,7 +46,7 @@ async fn constant_is_sent_once_the_event_is_stored() {
     assert_eq!(harness.events().await.len(), 1);
 }
 
-// ANS-1
+/// Both the Event and the response are durable before the answer is sent. A duplicate gets the same response.
 #[tokio::test]
 async fn caller_and_its_duplicates_get_the_flows_response() {
     let harness = Harness::start(setup(NEVER)).await;
@@ -64,7 +63,6 @@ async fn caller_and_its_duplicates_get_the_flows_response() {
     assert_eq!((harness.response_count(202, "stored"), harness.response_count(202, "duplicate")), (2, 4));
 }
 
-// ANS-2
 #[tokio::test]
 async fn fallback_is_sent_at_the_deadline_and_the_run_goes_on() {
     let harness = Harness::start(setup(Duration::from_millis(1))).await;
@@ -72,7 +70,7 @@ async fn fallback_is_sent_at_the_deadline_and_the_run_goes_on() {
     assert_eq!((fallbacks(&harness, "deadline"), harness.fixture.claim(2).await.len()), (1.0, 1));
 }
 
-// ANS-2
+/// The fallback is sent at the deadline, or once the run has ended without a response.
 #[tokio::test]
 async fn fallback_is_sent_when_the_run_ends_or_the_host_stops() {
     let mut harness = Harness::start(Setup { body_grace: Duration::ZERO, ..setup(NEVER) }).await;
@@ -89,7 +87,8 @@ async fn fallback_is_sent_when_the_run_ends_or_the_host_stops() {
     assert_eq!((fallbacks(&harness, "ended"), fallbacks(&harness, "stopping")), (1.0, 1.0));
 }
 
-// ANS-2
+/// Intake runs no guest and holds no admission permit while it waits for a flow's response. The number of waiting
+/// callers is bounded, and they delay no other webhook.
 #[tokio::test]
 async fn waiting_callers_are_bounded_and_hold_no_permit() {
     // Of 32 places, a tenant must leave a quarter to others.

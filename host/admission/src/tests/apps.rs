@@ -131,7 +131,9 @@ fn batch(accounts: &[u32]) -> String {
     json!({ "accounts": accounts, "events": events }).to_string()
 }
 
-// APP-15, APP-16
+/// A tenant learns nothing of the other accounts in a request. Each account's events have their own receipt and
+/// positions, and a body that may contain several accounts' events goes to no tenant. Nor does the JSON around the list
+/// of events, unless the manifest shares it.
 #[tokio::test]
 async fn each_tenant_gets_only_its_own_part_of_a_batch() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -154,7 +156,6 @@ async fn each_tenant_gets_only_its_own_part_of_a_batch() {
     assert_eq!(hosts.parked().await, [(2, ParkedReason::AccountMissing)]);
 }
 
-// ADM-6, APP-15
 #[tokio::test]
 async fn long_batch_is_stored_or_parked_element_by_element() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -165,7 +166,7 @@ async fn long_batch_is_stored_or_parked_element_by_element() {
     assert_eq!(hosts.parked().await, [(5_001, ParkedReason::NotConnected)]);
 }
 
-// APP-15
+/// The route of an app has one URL for all tenants, and only the app's secrets verify its webhooks.
 #[tokio::test]
 async fn only_the_app_can_sign_and_only_at_the_shared_url() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -184,7 +185,8 @@ async fn only_the_app_can_sign_and_only_at_the_shared_url() {
     assert_eq!(hosts.parked().await, []);
 }
 
-// APP-17, APP-19
+/// Once a tenant can take an account's parked events, each becomes one Event of that tenant, in order of arrival and
+/// before any event that arrives later.
 #[tokio::test]
 async fn parked_events_run_once_and_before_later_ones() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES), route("more", "github", BATCHES)]).await;
@@ -200,7 +202,6 @@ async fn parked_events_run_once_and_before_later_ones() {
     assert_eq!(hosts.parked().await, [(1, ParkedReason::NotConnected)]);
 }
 
-// APP-19
 #[tokio::test]
 async fn event_is_parked_behind_a_backlog_that_it_cannot_hand_over_at_once() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -213,7 +214,6 @@ async fn event_is_parked_behind_a_backlog_that_it_cannot_hand_over_at_once() {
     assert_eq!(hosts.keys("acme").await, Vec::from_iter(expected));
 }
 
-// APP-19
 #[tokio::test]
 async fn event_is_listed_after_those_that_its_request_has_handed_over() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -237,7 +237,6 @@ async fn event_is_listed_after_those_that_its_request_has_handed_over() {
     }
 }
 
-// APP-18, APP-21
 #[tokio::test]
 async fn reused_signature_counts_against_the_budget_of_unknown_accounts() {
     let hosts = Hosts::start(vec![route("hooks", "github", "account = { header = 'x-github-delivery' }")]).await;
@@ -250,7 +249,8 @@ async fn reused_signature_counts_against_the_budget_of_unknown_accounts() {
     assert_eq!(hosts.send("2", &[]).await, [0, 0, 1]);
 }
 
-// APP-15
+/// On any host, each event goes to the connection that has the event's account, which is looked up after the request
+/// has arrived.
 #[tokio::test]
 async fn events_follow_an_account_that_has_moved_on_another_host() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -263,7 +263,7 @@ async fn events_follow_an_account_that_has_moved_on_another_host() {
     assert_eq!([hosts.keys("acme").await, hosts.keys("beta").await], [["a#0"], ["b#0"]]);
 }
 
-// APP-17, APP-19
+/// A tenant takes no parked events while it is disabled, being deleted or over its quota, or does not use the pack.
 #[tokio::test]
 async fn events_wait_for_a_tenant_that_cannot_take_them() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -291,7 +291,6 @@ async fn events_wait_for_a_tenant_that_cannot_take_them() {
     assert_eq!(hosts.events("acme").await.len(), 5);
 }
 
-// APP-19
 #[tokio::test]
 async fn parked_events_get_the_rules_of_the_active_generation() {
     let by_header = format!("{BATCHES}ordering = 'source'\nsource_key = {{ header = 'x-object' }}");
@@ -320,7 +319,8 @@ async fn parked_events_get_the_rules_of_the_active_generation() {
     }
 }
 
-// APP-18
+/// An unknown account loses only the events that exceed its own share. The response counts them, and a finding reports
+/// them.
 #[tokio::test]
 async fn full_account_loses_its_events_and_fails_no_request() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -338,7 +338,6 @@ async fn full_account_loses_its_events_and_fails_no_request() {
     assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.severity)), [Severity::Failure, Severity::Warning]);
 }
 
-// APP-18
 #[tokio::test]
 async fn strangers_that_have_filled_the_app_fail_no_request() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -354,7 +353,6 @@ async fn strangers_that_have_filled_the_app_fail_no_request() {
     assert!(findings.iter().any(|finding| finding.detail.contains("dropped 2 events")), "{findings:?}");
 }
 
-// APP-18
 #[tokio::test]
 async fn floods_of_others_leave_an_unknown_account_its_share() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -368,7 +366,6 @@ async fn floods_of_others_leave_an_unknown_account_its_share() {
     );
 }
 
-// APP-18
 #[tokio::test]
 async fn events_of_connected_accounts_take_no_room_from_unknown_ones() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -383,7 +380,6 @@ async fn events_of_connected_accounts_take_no_room_from_unknown_ones() {
     assert_eq!(hosts.send("b", &[8, 8]).await, [0, 0, 2]);
 }
 
-// APP-18
 #[tokio::test]
 async fn requests_of_unknown_accounts_leave_budget_for_another() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -392,7 +388,6 @@ async fn requests_of_unknown_accounts_leave_budget_for_another() {
     assert_eq!((reply.status, reply.json()), (202, json!({"stored": 0, "duplicates": 0, "parked": 1, "dropped": 2})));
 }
 
-// APP-18
 #[tokio::test]
 async fn strangers_that_have_used_up_their_budget_fail_no_request() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -414,7 +409,6 @@ async fn strangers_that_have_used_up_their_budget_fail_no_request() {
     assert_eq!(hosts.send("d", &[2]).await, [1, 0, 0]);
 }
 
-// APP-18
 #[tokio::test]
 async fn strangers_that_wait_to_be_parked_hold_up_no_customer() {
     let options = IntakeOptions { deadline: Duration::from_secs(4), ..options() };
@@ -426,7 +420,6 @@ async fn strangers_that_wait_to_be_parked_hold_up_no_customer() {
     assert_eq!((reply.status, reply.json()), (202, json!({"stored": 0, "duplicates": 0, "parked": 1, "dropped": 1})));
 }
 
-// APP-18
 #[tokio::test]
 async fn quiet_stranger_is_parked_ahead_of_a_flood() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -440,7 +433,6 @@ async fn quiet_stranger_is_parked_ahead_of_a_flood() {
     assert_eq!(hosts.send("a", &[8]).await, [0, 0, 1]);
 }
 
-// APP-18
 #[tokio::test]
 async fn any_number_of_strangers_in_a_batch_takes_one_commit() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
@@ -451,7 +443,6 @@ async fn any_number_of_strangers_in_a_batch_takes_one_commit() {
     assert!(after - before < 10, "{before}, {after}");
 }
 
-// APP-15, APP-17
 #[tokio::test]
 async fn signals_and_flow_responses_work_on_the_route_of_an_app() {
     let signals = format!("{BATCHES}signal = 'paid'");
@@ -497,7 +488,6 @@ fn accounts_on(route: Route, body: &str) -> Vec<(String, bool)> {
     groups.into_iter().flat_map(describe).collect()
 }
 
-// APP-15, APP-16
 #[test]
 fn accounts_are_found_where_providers_put_them() {
     let shared_channel = r#"{"team_id":"T2","authorizations":[{"team_id":"T1","enterprise_id":"E1"}]}"#;
@@ -528,7 +518,6 @@ fn accounts_are_found_where_providers_put_them() {
     assert_eq!(accounts("github", outer, r#"{"team":1,"events":[{"team":2}]}"#), [("1".to_owned(), true)]);
 }
 
-// APP-15
 #[test]
 fn slack_interaction_without_a_workspace_belongs_to_the_organization() {
     for (team, expected) in [("null", "E1"), (r#"{"id":"T1"}"#, "T1")] {
@@ -538,7 +527,6 @@ fn slack_interaction_without_a_workspace_belongs_to_the_organization() {
     }
 }
 
-// APP-15
 #[test]
 fn slack_request_of_an_enterprise_install_belongs_to_the_organization() {
     for (flag, expected) in [("true", "E1"), ("false", "T1")] {
@@ -560,7 +548,6 @@ fn slack_request_of_an_enterprise_install_belongs_to_the_organization() {
     assert_eq!(accounts("slack", "", message), [("T1".to_owned(), false)]);
 }
 
-// APP-15
 #[test]
 fn stripe_event_without_an_account_belongs_to_its_context() {
     for (body, expected) in [
@@ -572,7 +559,6 @@ fn stripe_event_without_an_account_belongs_to_its_context() {
     }
 }
 
-// APP-15
 #[test]
 fn x_activity_belongs_to_the_user_of_its_filter() {
     for (filter, expected) in [(r#"{"user_id":"1"}"#, "1"), (r#"{"keyword":"a"}"#, "")] {
@@ -581,7 +567,8 @@ fn x_activity_belongs_to_the_user_of_its_filter() {
     }
 }
 
-// APP-21
+/// If a request names its account in a header that its signature does not cover, its body goes to a tenant only if it
+/// is a JSON object or array.
 #[test]
 fn other_signed_text_cannot_name_an_account_in_an_unsigned_header() {
     let header = "{ header = 'shopify-shop-domain' }";

@@ -19,7 +19,6 @@ fn slack_request(body: &[u8], secret: &str) -> Vec<u8> {
     request("POST", "/in/acme/slack", &[("x-slack-request-timestamp", &time), ("x-slack-signature", &signature)], body)
 }
 
-// ADM-4
 #[tokio::test]
 async fn slack_challenge_is_echoed_and_not_stored() {
     let harness = Harness::start(Setup { routes: vec![preset_route("slack", "")], ..Setup::default() }).await;
@@ -35,7 +34,7 @@ async fn slack_challenge_is_echoed_and_not_stored() {
     assert_eq!(harness.metric("forebay_intake_handshakes_total"), 1.0);
 }
 
-// ADM-4: The X handshake signs any token with the webhook secret.
+/// The X handshake signs any token with the webhook secret.
 #[tokio::test]
 async fn x_handshake_is_not_a_signing_oracle() {
     let route = preset_route("x", "");
@@ -59,7 +58,6 @@ async fn x_handshake_is_not_a_signing_oracle() {
     assert_eq!(harness.events().await.len(), 1);
 }
 
-// ADM-4
 #[tokio::test]
 async fn meta_route_checks_token_and_accepts_webhooks() {
     let handshake = Some(Handshake::Meta { secret: "token".parse().unwrap() });

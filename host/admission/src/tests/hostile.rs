@@ -18,7 +18,7 @@ async fn start(connections_max: usize) -> Harness {
     Harness::start(Setup { options, ..Setup::default() }).await
 }
 
-// ADM-8
+/// Slow or unauthenticated clients cannot exhaust the admission budget of others.
 #[tokio::test]
 async fn stalling_at_any_stage_does_not_block_webhooks() {
     let stages = [
@@ -48,7 +48,6 @@ async fn stalling_at_any_stage_does_not_block_webhooks() {
     }
 }
 
-// ADM-2, ADM-8
 #[tokio::test]
 async fn evicted_connections_get_503() {
     let harness = start(2).await;
@@ -63,7 +62,6 @@ async fn evicted_connections_get_503() {
     assert_eq!(harness.metric("forebay_intake_connections_evicted_total"), 2.0);
 }
 
-// ADM-1, ADM-8
 #[tokio::test]
 async fn stalled_upload_yields_its_memory() {
     let options = IntakeOptions { upload_bytes_max: 100_000, ..options() };
@@ -79,7 +77,6 @@ async fn stalled_upload_yields_its_memory() {
     assert_eq!(harness.metric("forebay_intake_upload_bytes"), 0.0);
 }
 
-// ADM-8
 #[tokio::test]
 async fn unauthenticated_pipeline_is_cut_off() {
     let harness = start(8).await;

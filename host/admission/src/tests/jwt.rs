@@ -117,7 +117,8 @@ impl Host {
     }
 }
 
-// ADM-11
+/// A JSON Web Token is accepted only if it is current, is signed with a key that the route's issuer publishes, and
+/// names that issuer, the route's audience and one of its senders.
 #[tokio::test]
 async fn token_needs_its_issuer_audience_sender_and_time() {
     let (host, key) = (Host::start(LOOPBACK, "").await, Key::new("a"));
@@ -159,7 +160,6 @@ async fn token_needs_its_issuer_audience_sender_and_time() {
     assert_eq!(host.send_with(&key).await, (204, 1));
 }
 
-// ADM-11
 #[tokio::test]
 async fn declared_audience_replaces_the_url() {
     let (host, key) = (Host::start(LOOPBACK, "audience = 'forebay'").await, Key::new("a"));
@@ -170,7 +170,7 @@ async fn declared_audience_replaces_the_url() {
     assert_eq!(host.send(&key.sign(&claims)).await, 204);
 }
 
-// ADM-11
+/// A host fetches each set of keys at most once in 30 seconds.
 #[tokio::test]
 async fn keys_follow_a_rotation_but_unknown_ones_cause_one_fetch_per_interval() {
     let (host, old, new) = (Host::start(LOOPBACK, "").await, Key::new("old"), Key::new("new"));
@@ -189,7 +189,6 @@ async fn keys_follow_a_rotation_but_unknown_ones_cause_one_fetch_per_interval() 
     assert_eq!(host.send_with(&new).await, (401, 3), "a withdrawn key expires by itself");
 }
 
-// ADM-11
 #[tokio::test]
 async fn known_keys_outlast_a_failing_issuer_for_a_day() {
     let (host, key) = (Host::start(LOOPBACK, "").await, Key::new("a"));
@@ -204,7 +203,6 @@ async fn known_keys_outlast_a_failing_issuer_for_a_day() {
     assert_eq!(host.send_with(&key).await, (503, 4));
 }
 
-// ADM-11
 #[tokio::test]
 async fn keys_are_fetched_through_the_address_guard() {
     let (host, key) = (Host::start(&[], "").await, Key::new("a"));
@@ -213,7 +211,6 @@ async fn keys_are_fetched_through_the_address_guard() {
     assert_eq!(host.harness.response_count(503, "keys_unavailable"), 1);
 }
 
-// ADM-11
 #[test]
 fn manifest_cannot_leave_a_check_out() {
     let complete = "secret = 's'\njwks_url = 'https://id.example/keys'\nverify.scheme = 'jwt'\n\

@@ -30,7 +30,7 @@ pub(super) fn assert_unavailable(reply: &Reply) {
     assert!((1..=30).contains(&reply.retry_after()), "{reply:?}");
 }
 
-// ADM-1, ADM-2
+/// The admission budget limits concurrent requests.
 #[tokio::test]
 async fn request_limit_returns_503_and_stores_nothing() {
     let options = IntakeOptions { requests_max: 1, ..Setup::default().options };
@@ -49,7 +49,6 @@ async fn request_limit_returns_503_and_stores_nothing() {
     assert_eq!(harness.events().await.len(), 1);
 }
 
-// ADM-1, ADM-2
 #[tokio::test]
 async fn byte_limit_returns_503() {
     let options = IntakeOptions { bytes_max: 100_000, ..Setup::default().options };
@@ -61,7 +60,6 @@ async fn byte_limit_returns_503() {
     assert_eq!(harness.events().await.len(), 1);
 }
 
-// ADM-2, ADM-8
 #[tokio::test]
 async fn burst_is_limited_to_its_tenant() {
     let options = IntakeOptions { tenants: super::fixture::tenants(&["acme", "other"]), ..Setup::default().options };
@@ -73,7 +71,6 @@ async fn burst_is_limited_to_its_tenant() {
     assert_eq!(harness.response_count(503, "tenant_full"), 1);
 }
 
-// ADM-1
 #[tokio::test]
 async fn slow_body_times_out() {
     let options = IntakeOptions { deadline: Duration::from_millis(50), ..Setup::default().options };
@@ -89,7 +86,6 @@ async fn slow_body_times_out() {
     assert!(harness.events().await.is_empty());
 }
 
-// ADM-2
 #[tokio::test]
 async fn missing_secret_returns_503_not_401() {
     let mut route = plain_route("token");
@@ -101,7 +97,6 @@ async fn missing_secret_returns_503_not_401() {
     assert!(harness.events().await.is_empty());
 }
 
-// ADM-2
 #[tokio::test]
 async fn unavailable_store_returns_503() {
     let harness = Harness::start(Setup::default()).await;
@@ -112,7 +107,6 @@ async fn unavailable_store_returns_503() {
     assert_eq!(harness.response_count(503, "store_unavailable"), 1);
 }
 
-// ADM-3
 #[tokio::test]
 async fn verified_webhook_survives_client_disconnect() {
     let harness = Harness::start(Setup::default()).await;
@@ -125,7 +119,6 @@ async fn verified_webhook_survives_client_disconnect() {
     assert_eq!((events.len(), events[0].dedup_key.as_str()), (1, "d-1"));
 }
 
-// ADM-2
 #[tokio::test]
 async fn shutdown_finishes_admitted_requests_and_rejects_new() {
     // Use a long grace period so that the late body is always accepted.
@@ -155,7 +148,6 @@ async fn shutdown_finishes_admitted_requests_and_rejects_new() {
     assert_eq!(harness.events().await.len(), before + 1);
 }
 
-// ADM-2
 #[tokio::test]
 async fn shutdown_rejects_body_after_grace_period() {
     let mut harness = Harness::start(Setup { body_grace: Duration::from_millis(10), ..Setup::default() }).await;

@@ -163,7 +163,6 @@ impl Provider {
     }
 }
 
-// ADM-3, ADM-5, ADM-6, ADM-7
 #[tokio::test]
 async fn preset_cases_pass() {
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../wasm/presets")).unwrap();
@@ -262,7 +261,8 @@ async fn assert_acknowledged_and_retrievable(name: &str, text: &str, mut bodies:
 mod slow {
     use super::*;
 
-    // ADM-7
+    /// An authenticated request within the size limits is stored and acknowledged, or gets a retryable `503`. Its
+    /// content is never a reason to reject it.
     #[test]
     fn any_signed_body_is_acknowledged_and_retrievable() {
         let cases = std::env::var("PROPTEST_CASES").map_or(1, |cases| cases.parse().unwrap());

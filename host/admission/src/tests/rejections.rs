@@ -11,7 +11,6 @@ use super::fixture::{Harness, Setup, manifest, plain_route, signature};
 use crate::response::Rejection;
 use crate::{ActiveGeneration, RejectionLog, RouteTable};
 
-// ADM-4
 #[tokio::test]
 async fn entries_name_the_cause_and_contain_no_values() {
     let wrong = signature(b"another body");

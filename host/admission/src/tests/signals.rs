@@ -34,7 +34,7 @@ async fn signals(harness: &Harness) -> Vec<(String, Option<String>)> {
     kept.map(|(signal, key)| (signal.name.to_string(), key)).collect()
 }
 
-// SIG-1
+/// A signal is deduplicated and stored as an Event, and waits in no ordering lane.
 #[tokio::test]
 async fn signal_route_stores_signals_and_starts_no_flow() {
     let route = Route {
@@ -54,7 +54,7 @@ async fn signal_route_stores_signals_and_starts_no_flow() {
     assert!(harness.fixture.claim(1).await.is_empty());
 }
 
-// SIG-4
+/// A request to a used callback URL gets an error and changes nothing.
 #[tokio::test]
 async fn callback_accepts_one_request_and_stores_no_credential() {
     let (harness, token) = start(options()).await;
@@ -80,7 +80,6 @@ async fn callback_accepts_one_request_and_stores_no_credential() {
     assert!(records.contains("callback_used") && !records.contains(&token.to_string()[40..]));
 }
 
-// SIG-4
 #[tokio::test]
 async fn only_one_of_two_concurrent_callbacks_is_accepted() {
     for second_body in [b"1", b"2"] {
@@ -94,7 +93,6 @@ async fn only_one_of_two_concurrent_callbacks_is_accepted() {
     }
 }
 
-// SIG-4
 #[tokio::test]
 async fn refused_requests_do_not_use_up_a_callback() {
     let options = IntakeOptions { body_bytes_max: 4 << 20, ..options() };
@@ -121,7 +119,6 @@ async fn refused_requests_do_not_use_up_a_callback() {
     assert_eq!(post(&harness, &token, b"{}").await.status, 202);
 }
 
-// SIG-4
 #[tokio::test]
 async fn callback_of_a_run_that_is_done_is_gone() {
     let (harness, token) = start(options()).await;
@@ -131,7 +128,6 @@ async fn callback_of_a_run_that_is_done_is_gone() {
     assert!(signals(&harness).await.is_empty());
 }
 
-// RUN-1
 #[tokio::test]
 async fn idempotency_keys_collide_with_neither_webhooks_nor_signals() {
     let route = Route { dedup_key: Some(KeyRule::Header(header_name("x-id"))), ..plain_route("export") };

@@ -24,7 +24,6 @@ fn chunked(chunks: &[&str], extra_headers: &[(&str, &str)]) -> Vec<u8> {
     bytes
 }
 
-// ADM-4
 #[tokio::test]
 async fn chunked_body_is_verified_after_decoding() {
     let harness = Harness::start(Setup::default()).await;
@@ -32,7 +31,7 @@ async fn chunked_body_is_verified_after_decoding() {
     assert_eq!(harness.events().await[0].body.as_ref(), b"{\"a\": 1}\r\n");
 }
 
-// ADM-4: All parsers must agree on where the body ends.
+/// All parsers must agree on where the body ends.
 #[tokio::test]
 async fn chunked_encoding_overrides_content_length() {
     let harness = Harness::start(Setup::default()).await;
@@ -40,7 +39,6 @@ async fn chunked_encoding_overrides_content_length() {
     assert_eq!(harness.events().await[0].body.as_ref(), b"whole body");
 }
 
-// ADM-4
 #[tokio::test]
 async fn truncated_body_returns_400() {
     let harness = Harness::start(Setup::default()).await;
@@ -62,7 +60,7 @@ async fn truncated_body_returns_400() {
     assert!(harness.events().await.is_empty());
 }
 
-// ADM-4: The surplus bytes are parsed as a second, invalid request.
+/// The surplus bytes are parsed as a second, invalid request.
 #[tokio::test]
 async fn short_content_length_closes_connection() {
     let harness = Harness::start(Setup::default()).await;
@@ -76,7 +74,6 @@ async fn short_content_length_closes_connection() {
     assert_eq!((events.len(), events[0].body.as_ref()), (1, b"body".as_slice()));
 }
 
-// ADM-4
 #[tokio::test]
 async fn oversized_body_is_rejected_early() {
     let options = IntakeOptions { body_bytes_max: 1_000, ..Setup::default().options };
@@ -104,7 +101,6 @@ async fn oversized_body_is_rejected_early() {
     assert_eq!(harness.events().await.len(), 1);
 }
 
-// ADM-4
 #[tokio::test]
 async fn expect_continue_is_supported() {
     let harness = Harness::start(Setup::default()).await;
@@ -115,7 +111,6 @@ async fn expect_continue_is_supported() {
     assert_eq!(connection.reply().await.status, 202);
 }
 
-// ADM-4
 #[tokio::test]
 async fn only_post_is_allowed() {
     let harness = Harness::start(Setup::default()).await;
@@ -132,7 +127,6 @@ async fn only_post_is_allowed() {
     assert!(harness.events().await.is_empty());
 }
 
-// ADM-4
 #[tokio::test]
 async fn near_miss_path_returns_404_without_redirect() {
     let harness = Harness::start(Setup::default()).await;
@@ -148,7 +142,6 @@ async fn near_miss_path_returns_404_without_redirect() {
     assert_eq!(absolute.status, 202, "routing ignores the host");
 }
 
-// ADM-4
 #[tokio::test]
 async fn hostile_signature_headers_return_401() {
     let harness = Harness::start(Setup::default()).await;
@@ -172,7 +165,6 @@ async fn hostile_signature_headers_return_401() {
     assert!(harness.events().await.is_empty());
 }
 
-// ADM-4
 #[tokio::test]
 async fn invalid_http_is_rejected_and_counted() {
     let mut harness = Harness::start(Setup::default()).await;

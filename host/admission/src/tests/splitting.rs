@@ -41,7 +41,6 @@ async fn oldest_first(harness: &Harness) -> Vec<Event> {
     events
 }
 
-// SHR-8
 #[test]
 fn small_batch_is_costly_if_it_has_many_events_or_a_long_key() {
     let name = HeaderName::from_static("x-id");
@@ -63,7 +62,6 @@ fn small_batch_is_costly_if_it_has_many_events_or_a_long_key() {
     assert_eq!([is_cheap(100, 36), is_cheap(5_000, 36), is_cheap(100, 30_000)], [true, false, false]);
 }
 
-// ADM-6
 #[tokio::test]
 async fn elements_become_events_in_payload_order() {
     let harness = start(pointer("/id")).await;
@@ -87,7 +85,6 @@ async fn elements_become_events_in_payload_order() {
     assert_eq!(harness.events().await.len(), 4);
 }
 
-// ADM-6, ADM-7
 #[tokio::test]
 async fn odd_elements_and_lists_are_stored_and_flagged() {
     let harness = start(pointer("/id")).await;
@@ -106,7 +103,6 @@ async fn odd_elements_and_lists_are_stored_and_flagged() {
     }
 }
 
-// ADM-5, ADM-6
 #[tokio::test]
 async fn header_key_is_suffixed_with_event_position() {
     let harness = start(Some(KeyRule::Header("x-id".parse().unwrap()))).await;
@@ -117,7 +113,7 @@ async fn header_key_is_suffixed_with_event_position() {
     assert_eq!(keys, ["r-1#0", "r-1#1"]);
 }
 
-// COA-5
+/// The companion context is the document around a list of events that was split.
 #[tokio::test]
 async fn elements_carry_the_rest_of_the_body_as_companion_context() {
     let harness = start(pointer("/id")).await;
@@ -131,7 +127,8 @@ async fn elements_carry_the_rest_of_the_body_as_companion_context() {
     assert_eq!(companions, [expected.clone(), expected, Some(large.into())]);
 }
 
-// ADM-6
+/// The events of a request commit in payload order, in transactions of up to 5,000, and are acknowledged after the
+/// last.
 #[tokio::test]
 async fn elements_beyond_one_transaction_are_stored_and_deduplicated_one_by_one() {
     let harness = start(Some(KeyRule::Header("x-id".parse().unwrap()))).await;
@@ -145,7 +142,7 @@ async fn elements_beyond_one_transaction_are_stored_and_deduplicated_one_by_one(
     assert_eq!(RawConnection::open(&harness.fixture).await.count("SELECT count(*) FROM event").await, 5_002);
 }
 
-// ADM-7
+/// A request beyond the size limits is refused, and never cut.
 #[tokio::test]
 async fn batch_that_cannot_be_kept_whole_is_refused() {
     let options = IntakeOptions { body_bytes_max: 2 << 20, ..options() };

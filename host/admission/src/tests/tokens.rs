@@ -11,7 +11,6 @@ use super::client::request;
 use super::fixture::{Harness, NOW, SECRET, Setup, preset_route};
 use crate::keyed_hash;
 
-// ADM-4, FWD-4
 #[tokio::test]
 async fn query_token_is_accepted_however_it_is_escaped_and_is_not_stored() {
     let text = "name = 'p'\nversion = '1'\n[[routes]]\npath = 'a'\nsecret = 'token'\n\
@@ -43,7 +42,7 @@ fn mailgun(path: &str, token: &str, event: usize) -> Vec<u8> {
     request("POST", path, &[], json!({"signature": signature, "event-data": {"id": event}}).to_string().as_bytes())
 }
 
-// ADM-10
+/// If a signature covers a one-time token instead of the body, every host accepts that token with only one body.
 #[tokio::test]
 async fn one_time_token_admits_one_body_across_concurrent_requests_and_routes() {
     let route = preset_route("mailgun", "");
@@ -57,7 +56,6 @@ async fn one_time_token_admits_one_body_across_concurrent_requests_and_routes() 
     assert_eq!(harness.events().await.len(), 1);
 }
 
-// ADM-10
 #[test]
 fn signature_in_the_body_needs_a_token_a_time_and_no_app() {
     const SCHEME: &str = "verify.scheme = 'hmac'\nverify.encoding = 'hex'\nverify.pointer = '/s'\nsecret = 's'";

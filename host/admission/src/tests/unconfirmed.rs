@@ -8,7 +8,6 @@ use serde_json::json;
 use super::client::request;
 use super::fixture::{Harness, Setup, webhook};
 
-// ADM-3, ADM-5
 #[tokio::test]
 async fn unconfirmed_commit_returns_503_and_retry_stores_once() {
     for fault in CommitFault::ALL {

@@ -150,7 +150,6 @@ fn compute_mac<M: Mac + KeyInit, P: AsRef<[u8]>>(key: &[u8], parts: &[P]) -> Vec
 mod tests {
     use super::*;
 
-    // ADM-4
     #[test]
     fn parses_supported_public_key_formats_only() {
         let point = [[4].as_slice(), &[7; 64]].concat();

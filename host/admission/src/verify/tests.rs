@@ -212,7 +212,6 @@ fn format_timestamp(scheme: &SignatureScheme, seconds: &str) -> String {
     }
 }
 
-// ADM-4
 #[test]
 fn verifies_raw_body_bytes() {
     for body in ["", "\u{feff}{}", "{}\r\n", "a\0b", "\u{2028}😀", "payload=%7B%22a%22%3A1%7D", "{ \"a\" : 1e21 }"] {
@@ -268,7 +267,6 @@ fn one_valid_signature_among_several_suffices() {
     assert_eq!(standard.verify(), Err(Rejection::SignatureMalformed));
 }
 
-// ADM-4
 #[test]
 fn timestamp_window_is_symmetric() {
     for name in ["standard-webhooks", "stripe", "slack"] {
@@ -286,7 +284,6 @@ fn timestamp_window_is_symmetric() {
     }
 }
 
-// ADM-4
 #[test]
 fn invalid_timestamp_is_rejected() {
     for time in
@@ -308,7 +305,6 @@ fn invalid_timestamp_is_rejected() {
     assert_eq!(repeated.verify(), Err(Rejection::SignatureRepeated));
 }
 
-// ADM-4
 #[test]
 fn required_headers_must_appear_exactly_once() {
     for name in signed_presets() {
@@ -333,7 +329,6 @@ fn required_headers_must_appear_exactly_once() {
     }
 }
 
-// ADM-4
 #[test]
 fn malformed_signatures_are_rejected() {
     let valid = Case::signed("github").signature_header();
@@ -397,7 +392,6 @@ fn supports_hmac_sha512() {
     assert_eq!(case.verify(), Ok(()));
 }
 
-// ADM-4
 #[test]
 fn shared_token_must_match_exactly() {
     let case = |token: &str| {
@@ -422,7 +416,6 @@ fn plain_route_accepts_any_request() {
 }
 
 proptest! {
-    // ADM-4
     #[test]
     fn mutated_request_never_verifies(
         name in proptest::sample::select(signed_presets()),
@@ -461,7 +454,6 @@ proptest! {
         prop_assert!(case.verify().is_err());
     }
 
-    // ADM-4
     #[test]
     fn arbitrary_headers_never_verify_or_panic(
         name in proptest::sample::select(signed_presets()),
@@ -491,7 +483,6 @@ fn maximum_window_does_not_overflow() {
     assert_eq!(case.verify(), Ok(()));
 }
 
-// ADM-4
 #[test]
 fn hubspot_signature_covers_url_and_method() {
     let case = Case::signed("hubspot");

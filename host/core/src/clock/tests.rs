@@ -27,7 +27,7 @@ impl ClockJumps {
     }
 }
 
-// TL-14
+/// A clock jump is a sudden change of more than 2 s in the host's or the database's clock.
 #[test]
 fn jump_is_pending_until_it_is_undone_or_has_lasted() {
     for jump_ms in [DAY_MS, -DAY_MS, 3_000, -3_000] {
@@ -43,7 +43,6 @@ fn jump_is_pending_until_it_is_undone_or_has_lasted() {
     }
 }
 
-// TL-14
 #[test]
 fn second_jump_begins_the_wait_again() {
     let mut jumps = started();
@@ -51,7 +50,6 @@ fn second_jump_begins_the_wait_again() {
     assert_eq!([299, 598, 599].map(|second| jumps.read(Host, second, -DAY_MS)), [-DAY_MS, -DAY_MS, 0]);
 }
 
-// TL-14
 #[test]
 fn suspend_drift_leap_second_and_slow_query_are_no_jumps() {
     let mut jumps = started();
@@ -62,7 +60,6 @@ fn suspend_drift_leap_second_and_slow_query_are_no_jumps() {
     assert_eq!(jumps.take_events(), []);
 }
 
-// TL-14
 #[test]
 fn correction_that_the_other_clock_confirms_is_accepted_at_once() {
     for (wrong, right) in [(Host, Database), (Database, Host)] {
@@ -73,7 +70,6 @@ fn correction_that_the_other_clock_confirms_is_accepted_at_once() {
     }
 }
 
-// TL-14
 #[test]
 fn clocks_that_jump_together_wait_a_tenth_as_long() {
     let mut jumps = started();
@@ -82,7 +78,6 @@ fn clocks_that_jump_together_wait_a_tenth_as_long() {
     }
 }
 
-// TL-14
 #[test]
 fn reading_from_before_a_change_does_not_reverse_it() {
     let mut jumps = started();
@@ -94,7 +89,6 @@ fn reading_from_before_a_change_does_not_reverse_it() {
     assert_eq!(jumps.pending(Database), None);
 }
 
-// TL-14
 #[test]
 fn only_a_heartbeat_from_after_the_jump_confirms_it() {
     let peer = HostId::from_bytes([1; 16]);
@@ -108,7 +102,6 @@ fn only_a_heartbeat_from_after_the_jump_confirms_it() {
     }
 }
 
-// TL-14
 #[test]
 fn starting_host_doubts_the_database_only_if_its_own_clock_does() {
     const DAY: i64 = 86_400;
@@ -131,7 +124,6 @@ fn starting_host_doubts_the_database_only_if_its_own_clock_does() {
     }
 }
 
-// TL-14
 #[test]
 fn countdown_of_a_jump_that_both_clocks_have_made_is_shorter() {
     let mut jumps = ClockJumps::new(Duration::from_secs(300));
@@ -141,7 +133,6 @@ fn countdown_of_a_jump_that_both_clocks_have_made_is_shorter() {
     assert_eq!(jumps.pending(Database).unwrap().accepted_in, Duration::from_secs(30));
 }
 
-// TL-15
 #[test]
 fn hosts_trust_a_jump_only_once_the_store_has_recorded_it() {
     let mut hosts = [started(), started()];

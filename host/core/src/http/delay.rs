@@ -154,7 +154,6 @@ mod tests {
         headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
     }
 
-    // HTP-4
     #[test]
     fn milliseconds_take_precedence() {
         for text in ["retry-after: 2\nretry-after-ms: 1500", "x-ms-retry-after-ms: 1500"] {
@@ -162,7 +161,6 @@ mod tests {
         }
     }
 
-    // HTP-4
     #[test]
     fn exhausted_quota_is_recognized_in_any_spelling() {
         for text in [

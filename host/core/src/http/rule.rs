@@ -243,7 +243,6 @@ mod tests {
         rule.judge(&headers, body.as_bytes(), Timestamp::from_millis(0)).filter(|_| applies)
     }
 
-    // HTP-6
     #[test]
     fn pointer_is_followed_in_the_start_of_the_body() {
         let code = rule(json!({"pointer": "/errors/0/code", "equals": ["60", "602", "false"]}));
@@ -268,7 +267,7 @@ mod tests {
         assert_eq!(bodies.map(|body| judge(&present, 200, "", body).is_some()), [true, false, false]);
     }
 
-    // HTP-6
+    /// A destination's rule classifies a response by its status, a header or a bounded prefix of its body.
     #[test]
     fn rule_tests_text_a_header_or_only_the_status() {
         let text = rule(json!({"statuses": [400], "contains": "<Code>Slow</Code>"}));
@@ -284,7 +283,7 @@ mod tests {
         assert_eq!(judge(&rule(json!({"methods": ["PUT"]})), 200, "", ""), None);
     }
 
-    // HTP-4, HTP-6
+    /// A delay that the response asks for replaces the delay of the rule.
     #[test]
     fn delay_of_the_response_takes_precedence() {
         let throttled = rule(json!({"wait_ms": 5_000}));
@@ -299,7 +298,6 @@ mod tests {
         }
     }
 
-    // LAN-11
     #[test]
     fn scope_is_the_first_matching_start_of_a_path() {
         let scoped = rule(json!({"scopes": ["/search/code", "/search", "/channels/*"]}));

@@ -246,7 +246,6 @@ mod tests {
         })
     }
 
-    // HTP-1, CRD-3
     #[test]
     fn absolute_url_is_inside_only_below_the_base_url() {
         let hosts = ["a.example:*".parse().unwrap()];
@@ -271,7 +270,6 @@ mod tests {
         assert_eq!(scope.first(Method::GET, "https://a.example@b.example/api"), Err(UrlError::UserInfo.into()));
     }
 
-    // HTP-2
     #[test]
     fn location_is_resolved_and_keeps_the_base_query_inside() {
         for (location, expected, is_outside) in [
@@ -288,14 +286,14 @@ mod tests {
         }
     }
 
-    // HTP-2, CRD-3
+    /// Once a redirect has left the base URL, later ones do not regain the credential.
     #[test]
     fn chain_that_has_left_stays_outside() {
         let hop = chain(Method::GET, true, &[(302, "https://eu.files.example/"), (302, "https://a.example/api/x")]);
         assert_eq!(hop.map(|hop| (hop.url.to_string(), hop.is_outside)), Ok(("https://a.example/api/x".into(), true)));
     }
 
-    // HTP-2
+    /// The host follows redirects only to where the step itself could go, and never from HTTPS to HTTP.
     #[test]
     fn unsafe_redirects_are_not_followed() {
         for (location, error) in [
@@ -318,7 +316,6 @@ mod tests {
         assert_eq!(chain(Method::GET, false, &[(307, "x"); REDIRECTS_MAX as usize + 1]), Err(RedirectError::TooMany));
     }
 
-    // HTP-9
     #[test]
     fn redirect_host_gets_the_credential_only_on_the_scheme_and_port_of_the_base_url() {
         let redirect_hosts = ["*.a.example".parse().unwrap()];
@@ -341,7 +338,6 @@ mod tests {
         }
     }
 
-    // HTP-2
     #[test]
     fn only_302_and_303_change_the_method() {
         for (method, changing) in [(Method::POST, &[302, 303][..]), (Method::PUT, &[303]), (Method::HEAD, &[])] {

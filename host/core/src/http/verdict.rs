@@ -138,7 +138,6 @@ mod tests {
         Verdict::of(StatusCode::from_u16(status).unwrap(), &headers, Timestamp::from_millis(1_700_000_000_000))
     }
 
-    // RPL-6
     #[test]
     fn failure_with_a_200_counts_as_its_usual_status_unless_a_part_may_have_succeeded() {
         for (verdict, status, body, expected) in [
@@ -160,7 +159,8 @@ mod tests {
         }
     }
 
-    // HTP-4, STP-5
+    /// The host retries 5xx, 408, 425 and rate limits, and a 401 if it has authenticated the request. Other statuses go
+    /// to the flow.
     #[test]
     fn status_and_headers_decide_the_verdict() {
         for (statuses, headers, expected) in [

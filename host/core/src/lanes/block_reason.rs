@@ -47,7 +47,6 @@ pub enum BlockReason {
 mod tests {
     use super::*;
 
-    // OBS-4
     #[test]
     fn reasons_are_sorted_by_precedence() {
         assert!(BlockReason::ALL.is_sorted());

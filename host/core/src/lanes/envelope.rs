@@ -120,7 +120,6 @@ impl HostLoad {
 mod tests {
     use super::*;
 
-    // DRR-3, DRR-9
     #[test]
     fn tenant_is_within_the_envelope_only_if_the_bound_follows_from_its_figures() {
         let envelope = Envelope::CERTIFIED;

@@ -123,7 +123,6 @@ mod tests {
     use super::*;
     use crate::model::tenant::{Tenant, TenantState};
 
-    // TEN-1, TEN-7
     #[test]
     fn follows_weight_changes_and_forgets_deleted_tenants() {
         let (tenants, [a, b]) = (TenantDirectory::default(), ["a", "b"].map(|name| name.parse().unwrap()));

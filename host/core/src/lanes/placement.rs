@@ -83,7 +83,6 @@ mod tests {
         loads.into_values().collect()
     }
 
-    // TL-7
     #[test]
     fn shards_are_spread_evenly() {
         for (shards, count) in [(8_u16, 1_u8), (8, 2), (8, 3), (8, 8), (9, 2), (64, 5), (256, 7)] {
@@ -95,7 +94,6 @@ mod tests {
         }
     }
 
-    // TL-7
     #[test]
     fn more_hosts_than_shards() {
         let owners = assign_all(2, &hosts(5));
@@ -103,7 +101,6 @@ mod tests {
         assert_eq!(assign_all(2, &[]), [None, None]);
     }
 
-    // TL-7
     #[test]
     fn assignment_is_independent_of_host_order() {
         let mut live = hosts(5);
@@ -112,7 +109,6 @@ mod tests {
         assert_eq!(assign_all(64, &live), owners);
     }
 
-    // TL-7
     #[test]
     fn joining_host_moves_few_shards() {
         let (before, after) = (assign_all(256, &hosts(7)), assign_all(256, &hosts(8)));
@@ -123,7 +119,6 @@ mod tests {
         assert!(moved <= 3 * assigned, "{moved} of 256 shards moved to assign {assigned}");
     }
 
-    // TL-7
     #[test]
     fn withdrawal_reassigns_shard_with_few_moves() {
         let live = hosts(3);
@@ -140,7 +135,6 @@ mod tests {
         }
     }
 
-    // TL-7
     #[test]
     fn shard_is_assigned_even_if_all_hosts_withdrew() {
         let live = hosts(2);

@@ -148,7 +148,8 @@ pub fn unrecorded_attempts_level(unrecorded: usize, max: usize) -> PressureLevel
 mod tests {
     use super::*;
 
-    // WRK-3
+    /// Each resource that admission to a destination accounts for lowers the limit, and the most constrained one
+    /// decides.
     #[test]
     fn pressure_reduces_claim_limit() {
         assert_eq!(ResourcePressure::default().claims_max(1_024), 1_024);
@@ -169,7 +170,6 @@ mod tests {
         }
     }
 
-    // WRK-3
     #[test]
     fn claim_limit_is_monotonic_in_pressure() {
         let levels = [PressureLevel::Normal, PressureLevel::Tight, PressureLevel::Exhausted];
@@ -193,7 +193,6 @@ mod tests {
         }
     }
 
-    // WRK-3
     #[test]
     fn unrecorded_attempts_exhaust_at_half_the_claim_limit() {
         let level = |unrecorded| unrecorded_attempts_level(unrecorded, 64);
@@ -207,7 +206,6 @@ mod tests {
         );
     }
 
-    // PRS-3, WRK-3
     #[test]
     fn floor_is_capped_for_small_resources() {
         let level = |free, total| PressureLevel::from_headroom(Headroom { free, total }, 256);

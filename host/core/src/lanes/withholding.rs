@@ -42,7 +42,6 @@ impl Withholding {
 mod tests {
     use super::*;
 
-    // LAN-10
     #[test]
     fn only_a_large_backlog_is_spread() {
         let delays = |max, queued| {

@@ -57,7 +57,6 @@ impl<K: Clone + Ord> ChangeLog<K> {
 mod tests {
     use super::*;
 
-    // TEN-9
     #[test]
     fn reader_gets_only_new_keys_unless_it_is_too_far_behind() {
         let (mut log, mut revision) = (ChangeLog::default(), 0);

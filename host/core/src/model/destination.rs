@@ -490,7 +490,6 @@ mod tests {
         Destination { ordering, ..Destination::new(name.parse().unwrap(), url) }
     }
 
-    // LAN-1
     #[test]
     fn removed_destination_keeps_its_ordering() {
         let name: DestinationName = "orders".parse().unwrap();
@@ -505,7 +504,6 @@ mod tests {
         assert_eq!(destinations, Destinations::default(), "one with the default ordering is forgotten");
     }
 
-    // TEN-9
     #[test]
     fn snapshots_share_all_but_the_changed_buckets() {
         let before: Destinations = (0..10_000).map(|n| destination(&format!("t{n}.hooks"), OWNED_ORDERING)).collect();

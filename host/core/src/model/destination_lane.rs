@@ -238,7 +238,6 @@ pub enum Gate {
 mod tests {
     use super::*;
 
-    // APP-30
     #[test]
     fn only_a_later_connection_shows_in_a_name() {
         for (number, expected) in [(1, "acme/sink"), (2, "acme/sink@2")] {
@@ -248,7 +247,8 @@ mod tests {
         }
     }
 
-    // LAN-1
+    /// A Destination Lane groups messages by tenant, destination and connection and, if the destination is ordered, by
+    /// ordering key or key domain.
     #[test]
     fn ordering_keys_map_to_stable_domains() {
         assert_eq!(Ordering::None.domain(Some("k")), OrderingDomain::Unordered);

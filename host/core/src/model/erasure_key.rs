@@ -40,7 +40,6 @@ mod tests {
     use super::*;
     use crate::testing::{assert_distinct, assert_parts_matter};
 
-    // ERA-3
     #[test]
     fn hash_depends_on_the_secret_and_each_part() {
         let keys = [ErasureKey::derive([1; 32]), ErasureKey::derive([2; 32]), ErasureKey([1; 32])];

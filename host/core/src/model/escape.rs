@@ -28,7 +28,6 @@ pub fn escape_controls(text: &str, line_break: &str) -> String {
 mod tests {
     use super::*;
 
-    // OBS-12
     #[test]
     fn text_cannot_forge_a_line_or_control_a_terminal() {
         for (text, expected) in [

@@ -179,7 +179,6 @@ mod tests {
         });
     }
 
-    // APP-26
     #[test]
     fn only_the_scope_of_a_connection_changes_a_timer_key() {
         let event = Event { source_key: Some("s".to_owned()), ..testing::event() };

@@ -168,7 +168,6 @@ fn describe_key(rule: &KeyRule) -> Value {
 mod tests {
     use super::*;
 
-    // GST-6
     #[test]
     fn inactive_generation_retires_once_drained() {
         let stage = |active, was_active, unfinished| GenerationStage::new(active, was_active, unfinished).as_str();

@@ -115,7 +115,8 @@ mod tests {
         assert_eq!(digest_parts(["a", "", "bc"].map(str::as_bytes))[..4], [0xfb, 0x9a, 0xbc, 0xb0]);
     }
 
-    // STP-14
+    /// No derived key stands for two different requests, apart from the headers of a forward and the differences that a
+    /// replay accepts.
     #[test]
     fn key_depends_on_the_run_the_content_and_the_count() {
         let cases = [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)]
@@ -128,7 +129,6 @@ mod tests {
         assert_eq!(untimed_ids(1), untimed_ids(2));
     }
 
-    // STP-14
     #[test]
     fn only_the_same_content_counts_as_earlier() {
         let mut sent = Occurrences::default();

@@ -217,7 +217,8 @@ mod tests {
         ChildRun { relation: Relation::Detached, ..awaited(key) }
     }
 
-    // CHD-3
+    /// Waiting for a child that would queue behind the parent, or behind an ancestor that waits for the parent, is an
+    /// error.
     #[test]
     fn child_cannot_queue_behind_a_run_that_waits_for_it() {
         assert!(root().child(Some("a"), &awaited("a"), 0, LIMITS).is_err());
@@ -229,7 +230,6 @@ mod tests {
         assert!(unawaited.child(Some("b"), &awaited("a"), 0, LIMITS).is_ok());
     }
 
-    // CHD-2
     #[test]
     fn depth_and_size_are_bounded() {
         let descend = |parent: &Lineage| parent.child(None, &detached("a"), 0, LIMITS).ok();

@@ -517,7 +517,6 @@ mod tests {
         after_attempt(id(), attempt, None, &outcome, &RETRY, uncertain, NOW)
     }
 
-    // TL-6
     #[test]
     fn unknown_outcome_follows_uncertain_policy() {
         assert!(matches!(decide(1, Outcome::Unknown, UncertainPolicy::Retry), AfterAttempt::RetryAt(at) if at > NOW));

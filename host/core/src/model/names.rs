@@ -374,7 +374,6 @@ mod tests {
         }
     }
 
-    // NTF-3
     #[test]
     fn notifier_is_a_reserved_name_that_owns_no_destination() {
         for name in ["acme", &"x".repeat(62)] {

@@ -149,7 +149,6 @@ impl AddAssign for Amount {
 mod tests {
     use super::*;
 
-    // APP-18
     #[test]
     fn unknown_account_loses_events_once_ten_thousand_wait() {
         for (events, room) in [(9_999, Room::Available), (10_000, Room::Drop)] {
@@ -158,7 +157,7 @@ mod tests {
         }
     }
 
-    // APP-18
+    /// A connected account is bounded within its tenant.
     #[test]
     fn connected_account_leaves_room_for_the_others() {
         let mut amount = Amount::default();
@@ -168,7 +167,6 @@ mod tests {
         assert_eq!(Room::for_connected(Amount::default(), amount + UNKNOWN_MAX), Room::Available);
     }
 
-    // APP-18
     #[test]
     fn floods_leave_a_share_until_tens_of_thousands_of_accounts_take_part() {
         for bytes in [1, 1 << 20] {

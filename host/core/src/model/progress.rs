@@ -51,7 +51,6 @@ impl Progress {
 mod tests {
     use super::*;
 
-    // RPT-1
     #[test]
     fn progress_is_bounded_json() {
         let text = |bytes: usize| format!("\"{}\"", "x".repeat(bytes - 2)).into_bytes();

@@ -129,7 +129,6 @@ mod tests {
         header.map(|header| String::from_utf8(header.value.into()).unwrap()).unwrap_or_default()
     }
 
-    // FWD-4
     #[test]
     fn secrets_are_masked_and_the_rest_keeps_its_spelling() {
         let plain = "customer=a+b%2F&tag=1&tag=2&flag&author=me&keyword=x&list[]=%zz&token=";
@@ -149,7 +148,7 @@ mod tests {
         assert_eq!(retain(&format!("{query}x"), &[], |_| false), Err(QueryTooLong));
     }
 
-    // FWD-4
+    /// A forwarded query cannot replace a parameter of the destination's URL, and no query makes a forward fail.
     #[test]
     fn appended_query_cannot_override_the_base_or_fail() {
         let base: Uri = "https://a.example/hook/?account_id=1".parse().unwrap();

@@ -248,7 +248,6 @@ mod tests {
         }
     }
 
-    // CRD-6
     #[test]
     fn bucket_allows_a_burst_then_queues() {
         const LIMIT: &str = "3/s burst 2";
@@ -261,7 +260,6 @@ mod tests {
         assert_eq!(["1/d", "100/s"].map(|limit| wait(limit, 2_200)), [88_128_000, 0]);
     }
 
-    // CRD-6
     #[test]
     fn tenant_that_is_over_its_limit_takes_nothing_from_the_total() {
         let buckets = |limit: &str| Buckets {

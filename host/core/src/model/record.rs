@@ -351,7 +351,6 @@ mod tests {
         RecordCall::Delete { range: RecordRange { prefix: String::new(), after: None, limit: 9 }, round: Some(round) }
     }
 
-    // REC-3
     #[test]
     fn sweep_needs_a_round_that_has_begun() {
         let found = [("a".to_owned(), 0), ("b".to_owned(), 1), ("c".to_owned(), 2)];
@@ -361,7 +360,6 @@ mod tests {
         }
     }
 
-    // REC-3
     #[test]
     fn count_deletes_nothing() {
         let found = [("a", 0), ("b", 1), ("c", 2), ("d", 2), ("e", 0)].map(|(key, seen)| (key.to_owned(), seen));

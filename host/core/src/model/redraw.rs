@@ -79,7 +79,8 @@ mod tests {
         Operation::Signal { address, body: body.into() }
     }
 
-    // RND-2
+    /// A replay draws anew all values of a segment that started nothing else but sleeps, and any value that the
+    /// rejected write contains in hexadecimal and no other step contains.
     #[test]
     fn value_is_drawn_anew_only_if_no_other_write_needs_it() {
         let mut redraw = Redraw::default();

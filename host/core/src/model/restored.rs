@@ -52,7 +52,6 @@ impl RestoredWork {
 mod tests {
     use super::*;
 
-    // REW-10
     #[test]
     fn row_is_restored_only_if_its_ordinal_and_its_time_are() {
         let [noticed_at, created_until, later] = [10, 40, 41].map(Timestamp::from_millis);

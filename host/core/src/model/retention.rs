@@ -136,7 +136,7 @@ mod tests {
         RetentionPeriods::from_days(30, 20, failed_days).cutoffs(NOW)
     }
 
-    // RET-1, RET-2
+    /// An Event and its WorkItems are deleted once they have all been finished for longer than `retention.events_days`.
     #[test]
     fn work_item_retention_depends_on_state_and_age() {
         let item = |state, days: u32, is_replayed, is_in_lane| WorkItemRetentionInfo {
@@ -169,7 +169,8 @@ mod tests {
         assert!(!expire_dead.can_delete_work_item(unknown));
     }
 
-    // RET-1, RET-2
+    /// A message is deleted once it has been published, cancelled, handed off or expired for longer than
+    /// `retention.messages_days`.
     #[test]
     fn messages_have_their_own_retention_period() {
         let message = |state, days: u32| MessageRetentionInfo { state, finished_at: Some(NOW - DAY * days) };

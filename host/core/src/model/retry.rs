@@ -164,7 +164,6 @@ mod tests {
     const POLICY: RetryPolicy =
         RetryPolicy { initial: Duration::from_secs(1), max: Duration::from_secs(60), failures_max: 12 };
 
-    // CLM-7
     #[test]
     fn backoff_doubles_to_cap_and_stops_at_limit() {
         for failures in 1..POLICY.failures_max {
@@ -176,7 +175,6 @@ mod tests {
         assert_eq!(POLICY.delay_after(u32::MAX, b"wi"), None);
     }
 
-    // LAN-5
     #[test]
     fn shortest_delays_just_outlast_an_outage() {
         for (initial, max) in [(1, 3_600), (1, 600), (60, 60), (7, 86_400), (86_400, 86_400)] {

@@ -118,7 +118,6 @@ mod tests {
 
     const AT: Timestamp = Timestamp::from_millis(1);
 
-    // RUN-4
     #[test]
     fn segment_keeps_its_latest_lines() {
         let mut log = RunLog::default();
@@ -129,7 +128,6 @@ mod tests {
         assert_eq!(lines[256], "0000000000000999");
     }
 
-    // RUN-4
     #[test]
     fn lines_and_segments_are_bounded() {
         let mut log = RunLog::default();

@@ -122,7 +122,6 @@ mod tests {
         })
     }
 
-    // STP-18
     #[test]
     fn only_headers_of_the_client_may_differ() {
         let stored = post("/a", &[("user-agent", "1"), ("stripe-version", "1"), ("accept", "*/*")], "x");
@@ -133,7 +132,6 @@ mod tests {
         assert!(!is_same_request(&stored, &post("/a", &[("stripe-version", "2"), ("accept", "*/*")], "x")));
     }
 
-    // HLD-2
     #[test]
     fn write_keeps_its_identity_across_attempts() {
         let identity = |headers: &[(&str, &'static str)], boundary: &str, text: &str| {
@@ -151,7 +149,6 @@ mod tests {
         assert_ne!(identity(&[("stripe-account", "a")], "one", "x"), first);
     }
 
-    // STP-18
     #[test]
     fn same_write_has_the_same_resource() {
         let stored = post("/v1/orders/7", &[], "x");

@@ -152,7 +152,6 @@ mod tests {
         });
     }
 
-    // SIG-4
     #[test]
     fn steps_that_share_entropy_have_their_own_secrets_and_addresses() {
         let token = CallbackToken::new(RUN, 7, b"entropy");

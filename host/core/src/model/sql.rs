@@ -130,7 +130,6 @@ pub enum ValueType {
 mod tests {
     use super::*;
 
-    // DST-7
     #[test]
     fn tenant_counts_only_as_a_parameter() {
         let has_tenant =

@@ -169,7 +169,6 @@ mod tests {
         serde_json::from_value(json!({"destination": destination, "name": name, "definition": definition})).unwrap()
     }
 
-    // DST-1
     #[test]
     fn comment_cannot_pass_for_a_condition() {
         let show = |sql: &str| {
@@ -182,7 +181,6 @@ mod tests {
         assert!(shown.ends_with("\n  (same line)   | WHERE tenant = :tenant\n"), "{shown}");
     }
 
-    // DST-1
     #[test]
     fn approval_covers_the_destination_the_name_and_every_key() {
         let sql = "SELECT :id";

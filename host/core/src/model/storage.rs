@@ -184,7 +184,6 @@ fn level(used: i64, limit: Option<u64>, runaway_min: u64) -> QuotaLevel {
 mod tests {
     use super::*;
 
-    // QUO-4
     #[test]
     fn level_follows_the_fuller_limit() {
         let quota = StorageQuota { rows: Some(10), bytes: Some(1 << 30) };

@@ -84,7 +84,7 @@ mod tests {
         Tags(numbers.map(|number| format!("order:{number}")).collect())
     }
 
-    // TAG-1
+    /// A run has up to 16 tags. If inherited ones make it more, it keeps the newest.
     #[test]
     fn own_tags_are_limited_and_displace_inherited_ones() {
         let mut full = tags(0..TAGS_MAX);

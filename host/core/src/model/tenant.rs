@@ -388,7 +388,8 @@ impl FromIterator<(TenantName, u32)> for TenantDirectory {
 mod tests {
     use super::*;
 
-    // ORG-1, QUO-4, TEN-10
+    /// The rules for tenants, holds, postponements, ordering lanes, queue classes, generations, cancellation,
+    /// descendants, accounts and retention apply to an execution whatever its origin.
     #[test]
     fn holds_apply_to_every_origin_and_earlier_to_those_that_repeat() {
         let name: TenantName = "acme".parse().unwrap();

@@ -53,7 +53,6 @@ mod tests {
     const TRACE: &str = "0123456789abcdef0123456789abcdef";
     const SPAN: &str = "00000000000000ab";
 
-    // OBS-6
     #[test]
     fn valid_headers_are_normalized() {
         for (version, flags, expected) in [("00", "01", "01"), ("00", "02", "00"), ("7a", "03-more", "01")] {
@@ -62,7 +61,6 @@ mod tests {
         }
     }
 
-    // OBS-6
     #[test]
     fn malformed_headers_are_rejected() {
         for header in [

@@ -513,7 +513,6 @@ mod tests {
         }
     }
 
-    // CRD-3
     #[test]
     fn url_is_relative_only_to_a_base_above_it() {
         let base = parse("https://a.example/api?key=secret").unwrap();
@@ -563,7 +562,6 @@ mod tests {
         }
     }
 
-    // HTP-1
     #[test]
     fn host_pattern_covers_only_the_port_that_it_names() {
         for (pattern, url, expected) in [
@@ -587,7 +585,7 @@ mod tests {
         }
     }
 
-    // CRD-3
+    /// A guest's path cannot leave the destination's base URL or override its query parameters.
     #[test]
     fn path_cannot_leave_the_base_url() {
         let base = parse("https://a.example/api?account=1").unwrap();
@@ -603,7 +601,6 @@ mod tests {
         }
     }
 
-    // CRD-3, FWD-4
     #[test]
     fn no_spelling_overrides_a_fixed_parameter() {
         let base = parse("https://a.example/?account=1&api_ver=1&filter[owner]=1&%E5%90%8D=1&sent%3E=1").unwrap();
@@ -622,7 +619,6 @@ mod tests {
         assert_eq!(forwarded("[_method]=PUT&_method%00=PUT&.method=PUT&method=x"), "?method=x");
     }
 
-    // CRD-3, FWD-4
     #[test]
     fn semicolon_may_separate_parameters_or_be_part_of_a_name() {
         for (fixed, query) in

@@ -200,7 +200,6 @@ mod tests {
             .inspect_err(|error| assert!(!error.contains("secret"), "{error}"))
     }
 
-    // URL-1
     #[test]
     fn url_below_a_manifest_url_becomes_a_path() {
         for (url, expected) in [
@@ -221,7 +220,6 @@ mod tests {
         assert_eq!(mapped(Some("shop"), "https://api.example/a"), None);
     }
 
-    // CRD-3
     #[test]
     fn similar_urls_are_not_mapped() {
         for url in [
@@ -242,7 +240,8 @@ mod tests {
         }
     }
 
-    // URL-1
+    /// An absolute URL belongs to the destination whose `url` in the manifest is closest above it, else to the one
+    /// whose base URL is, else to the one whose `hosts` match it.
     #[test]
     fn closest_base_url_precedes_the_most_specific_pattern() {
         let bases = [("shop", "https://a.cdn.example/shop?key=1"), ("admin", "https://a.cdn.example/shop/admin/")];
@@ -259,7 +258,6 @@ mod tests {
         }
     }
 
-    // URL-1
     #[test]
     fn http_link_of_an_https_api_stays_absolute_and_belongs_to_it() {
         assert_eq!(mapped(None, "http://api.example/items?page=2"), None);
@@ -273,7 +271,6 @@ mod tests {
         }
     }
 
-    // URL-1
     #[test]
     fn refusal_says_what_to_declare() {
         let bases = [("shop", "https://shop.example/api"), ("admin", "https://shop.example/api/")];

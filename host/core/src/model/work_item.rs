@@ -257,7 +257,6 @@ mod tests {
         after_failure(id, failures + 1, failures, &Failure::new(class, "test failure"), &RETRY, policy, NOW)
     }
 
-    // CLM-7
     #[test]
     fn item_is_dead_when_budget_is_exhausted() {
         for failures in 0..2 {
@@ -268,7 +267,6 @@ mod tests {
         assert_eq!(last, AfterFailure::Dead { leaves_lane: true });
     }
 
-    // CLM-7
     #[test]
     fn failed_reads_are_retried_for_72_hours() {
         let (id, policy) = (WorkItemId::from_bytes([1; 16]), FailedHeadPolicy::DEFAULT);
@@ -285,7 +283,6 @@ mod tests {
         }
     }
 
-    // CLM-7
     #[test]
     fn only_failures_that_may_pass_are_retried() {
         let is_retried =
@@ -307,7 +304,8 @@ mod tests {
         assert_eq!(run_after(provider), Duration::from_secs(7));
     }
 
-    // CLM-8
+    /// The route's policy, `block` or `skip`, determines how a retrying or dead head affects its ordering lane. By
+    /// default, a retrying head blocks and a dead head is skipped.
     #[test]
     fn failed_head_policy_decides_lane_release() {
         let skip_block = FailedHeadPolicy { retrying: HeadPolicy::Skip, failed: HeadPolicy::Block };

@@ -113,7 +113,6 @@ impl ReadTransport for Mail {
     }
 }
 
-// APP-24
 #[test]
 fn request_gets_the_connection_that_it_names_or_the_runs_own() {
     let mail = Mail::with(&["work", "home"]);
@@ -132,7 +131,6 @@ fn request_gets_the_connection_that_it_names_or_the_runs_own() {
     }
 }
 
-// APP-24
 #[test]
 fn only_an_absent_connection_needs_a_fresh_cache() {
     let mail = Mail::with(&["work"]);
@@ -148,7 +146,6 @@ fn only_an_absent_connection_needs_a_fresh_cache() {
     }
 }
 
-// APP-24
 #[test]
 fn child_belongs_to_the_connection_that_it_names() {
     let mail = Mail::with(&["default", "home"]);
@@ -165,7 +162,6 @@ fn child_belongs_to_the_connection_that_it_names() {
     assert!(owner("shop").unwrap_err().contains("no connection `shop`"));
 }
 
-// APP-31
 #[test]
 fn run_of_the_tenant_has_a_connection_for_sql_only_if_there_is_one() {
     let mail = Mail::default();
@@ -177,7 +173,7 @@ fn run_of_the_tenant_has_a_connection_for_sql_only_if_there_is_one() {
     assert_eq!(mail.execute(Some(2), "with", None), Ok(None));
 }
 
-// APP-31
+/// While a tenant has two connections to an app, the host refuses a sync's write that lacks `:connection`.
 #[test]
 fn sync_needs_the_connection_once_it_could_reach_the_rows_of_another() {
     let mail = Mail::with(&["default"]);

@@ -218,7 +218,6 @@ mod tests {
     }
 
     proptest! {
-        // GST-2
         #[test]
         fn only_the_bad_key_fails(count in 2_usize..=1_000, index in 0_usize..1_000, ambiguous: bool) {
             let bad = index % count;

@@ -272,7 +272,6 @@ fn failure(item: &Execution) -> (&'static str, &str) {
     (failure.class.as_str(), &failure.message)
 }
 
-// GST-2
 #[tokio::test]
 async fn batch_shares_one_call_and_splits_results() {
     let provider = MockProvider::with_all_records();
@@ -289,7 +288,6 @@ async fn batch_shares_one_call_and_splits_results() {
     assert_eq!(keys, ["a", "b", "c", "missing"], "keys are deduplicated");
 }
 
-// SCH-4
 #[tokio::test]
 async fn nothing_is_read_before_the_claim_is_durable() {
     let harness = Harness::new().await;
@@ -329,7 +327,6 @@ async fn calls_are_chunked_by_keys_max() {
     assert_eq!(sizes, [1, 2, 2]);
 }
 
-// GST-2
 #[tokio::test]
 async fn bad_key_fails_only_its_events() {
     for (status, body, class, fragment) in [
@@ -418,7 +415,7 @@ async fn provider_outage_is_not_bisected() {
     }
 }
 
-// GST-2: A hanging read times out and its row is retried. The other rows succeed.
+/// A hanging read times out and its row is retried. The other rows succeed.
 #[tokio::test]
 async fn hanging_key_times_out_only_its_event() {
     let provider = MockProvider::new(|keys| match keys.contains(&"slow") {
@@ -438,7 +435,6 @@ async fn hanging_key_times_out_only_its_event() {
     assert!(provider.calls().len() <= 9, "{:?}", provider.calls());
 }
 
-// GST-2
 #[tokio::test]
 async fn hanging_prepare_does_not_block_other_reads() {
     let provider = MockProvider::with_all_records();
@@ -448,7 +444,6 @@ async fn hanging_prepare_does_not_block_other_reads() {
     assert_eq!(failure(&items[1]).0, "deadline");
 }
 
-// GST-5
 #[tokio::test]
 async fn readings_and_output_digest_are_recorded() {
     let provider = MockProvider::with_all_records();
@@ -488,7 +483,7 @@ async fn tenants_do_not_share_calls() {
     assert_eq!(calls["other"], ["a"]);
 }
 
-// STP-2, STP-9
+/// Batch reads happen once per execution, before its first step.
 #[tokio::test]
 async fn resumed_flow_gets_its_recorded_reads() {
     let provider = MockProvider::with_all_records();

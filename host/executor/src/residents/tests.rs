@@ -45,7 +45,6 @@ fn residents(cache: &Cache<()>) -> Vec<u8> {
     runs
 }
 
-// STP-11
 #[tokio::test]
 async fn residents_stay_when_more_runs_take_turns_than_fit() {
     let cache = cache(3);
@@ -56,7 +55,6 @@ async fn residents_stay_when_more_runs_take_turns_than_fit() {
     }
 }
 
-// GST-13
 #[tokio::test]
 async fn shortage_evicts_the_cheapest_runs_of_the_largest_tenant_unless_they_execute() {
     let cache = cache(8);
@@ -70,7 +68,6 @@ async fn shortage_evicts_the_cheapest_runs_of_the_largest_tenant_unless_they_exe
     assert_eq!(residents(&cache), [0]);
 }
 
-// STP-11
 #[tokio::test]
 async fn backlog_of_new_runs_takes_a_small_part_of_the_memory() {
     let cache = cache(200);
@@ -80,7 +77,6 @@ async fn backlog_of_new_runs_takes_a_small_part_of_the_memory() {
     assert!(suspend(&cache, "acme", 100, 1).await);
 }
 
-// STP-11, STP-13
 #[tokio::test]
 async fn long_run_displaces_the_shortest() {
     let cache = cache(2);
@@ -91,7 +87,6 @@ async fn long_run_displaces_the_shortest() {
     assert_eq!(residents(&cache), [0, 2]);
 }
 
-// STP-11
 #[tokio::test]
 async fn newest_run_that_waits_for_its_first_step_gives_way_to_any_other() {
     let cache = cache(2);
@@ -101,7 +96,6 @@ async fn newest_run_that_waits_for_its_first_step_gives_way_to_any_other() {
     assert_eq!(residents(&cache), [0, 3]);
 }
 
-// STP-11, SHR-5
 #[tokio::test]
 async fn tenant_with_the_most_gives_way() {
     let cache = cache(4);
@@ -114,7 +108,6 @@ async fn tenant_with_the_most_gives_way() {
     assert_eq!(residents(&cache), [0, 1, 10, 11]);
 }
 
-// STP-11, SHR-5
 #[tokio::test]
 async fn long_run_takes_no_more_than_its_tenants_share() {
     let cache = cache(2);
@@ -124,7 +117,6 @@ async fn long_run_takes_no_more_than_its_tenants_share() {
     assert_eq!(residents(&cache), [0]);
 }
 
-// STP-11
 #[tokio::test]
 async fn executing_run_is_not_evicted() {
     let cache = cache(1);
@@ -135,7 +127,6 @@ async fn executing_run_is_not_evicted() {
     assert!(suspend(&cache, "acme", 1, 100).await);
 }
 
-// STP-11
 #[tokio::test]
 async fn run_that_waits_long_is_evicted() {
     let (cache, clock) = cache_with_clock(2);
@@ -147,7 +138,6 @@ async fn run_that_waits_long_is_evicted() {
     assert_eq!(residents(&cache), [1]);
 }
 
-// STP-13
 #[test]
 fn replay_checks_get_rarer_in_a_long_run() {
     let cache = Cache::<()>::new(ResidencyOptions { bytes_max: UNIT, replay_percent: 100 }, Env::system());

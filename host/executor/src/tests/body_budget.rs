@@ -33,7 +33,6 @@ async fn assert_starts_next(harness: &Harness, starts: &mut mpsc::UnboundedRecei
     assert_eq!(started, expected.event_id, "expected {expected:?} to start");
 }
 
-// CLM-3, CLM-6
 #[tokio::test]
 async fn rows_wait_in_claim_order_and_keep_leases() {
     let (harness, latch, mut starts) = held_harness().await;
@@ -62,7 +61,6 @@ async fn rows_wait_in_claim_order_and_keep_leases() {
     }
 }
 
-// CLM-3
 #[tokio::test]
 async fn oversized_body_runs_alone_and_in_order() {
     let (harness, latch, mut starts) = held_harness().await;
@@ -82,7 +80,6 @@ async fn oversized_body_runs_alone_and_in_order() {
     assert_eq!(executors.progress().finishes(), 4);
 }
 
-// CLM-6
 #[tokio::test]
 async fn waiting_row_is_dropped_on_lease_loss() {
     let (harness, _latch, mut starts) = held_harness().await;

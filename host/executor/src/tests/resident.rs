@@ -194,7 +194,6 @@ fn paths(paths: &[&str]) -> Vec<String> {
     paths.iter().map(|path| (*path).to_owned()).collect()
 }
 
-// STP-10, STP-11
 #[tokio::test]
 async fn responses_take_a_run_to_its_end_without_a_claim() {
     let env = TestEnv::new("1").await;
@@ -207,7 +206,6 @@ async fn responses_take_a_run_to_its_end_without_a_claim() {
     assert_eq!(env.progress().await, (WorkState::Done, paths(&["/first", "/after-a", "/after-b"]), 1));
 }
 
-// STP-11
 #[tokio::test]
 async fn resident_run_catches_up_with_another_host() {
     let env = TestEnv::new("1").await;
@@ -221,7 +219,7 @@ async fn resident_run_catches_up_with_another_host() {
     assert_eq!((state, paths.len(), starts), (WorkState::Waiting, 5, 2));
 }
 
-// STP-10
+/// A slow guest does not keep the response that it has received from being recorded.
 #[tokio::test]
 async fn slow_guest_lets_the_outcome_be_recorded_and_keeps_its_progress() {
     let env = TestEnv::new("1").await;
@@ -233,7 +231,6 @@ async fn slow_guest_lets_the_outcome_be_recorded_and_keeps_its_progress() {
     assert_eq!(env.progress().await, (WorkState::Waiting, paths(&["/first", "/after-slow"]), 1));
 }
 
-// SLP-2, STP-10
 #[tokio::test]
 async fn response_is_not_held_until_the_guests_timer_runs_out() {
     let env = TestEnv::new("1").await;
@@ -248,7 +245,6 @@ async fn response_is_not_held_until_the_guests_timer_runs_out() {
     assert_eq!(is_recorded, Ok(false), "the publisher must get the response back");
 }
 
-// STP-4, STP-11
 #[tokio::test]
 async fn guest_that_saw_an_outcome_that_was_never_stored_is_replayed() {
     let env = TestEnv::new("2").await;
@@ -263,7 +259,6 @@ async fn guest_that_saw_an_outcome_that_was_never_stored_is_replayed() {
     assert_eq!(env.progress().await, (WorkState::Waiting, paths(&["/first", "/first", "/after-b", "/after-a"]), 2));
 }
 
-// STP-11, STP-12
 #[tokio::test]
 async fn response_does_not_overtake_a_recorded_outcome() {
     for is_claimed_in_between in [false, true] {
@@ -282,7 +277,6 @@ async fn response_does_not_overtake_a_recorded_outcome() {
     }
 }
 
-// STP-12
 #[tokio::test]
 async fn failure_waits_for_outstanding_steps() {
     let env = TestEnv::new("2").await;
@@ -295,7 +289,6 @@ async fn failure_waits_for_outstanding_steps() {
     assert_eq!(env.progress().await, (WorkState::Dead, paths(&["/first", "/first"]), 1));
 }
 
-// STP-12
 #[tokio::test]
 async fn failed_replay_waits_for_steps_that_it_has_not_reached() {
     let env = TestEnv::new("2").await;
@@ -315,7 +308,6 @@ async fn failed_replay_waits_for_steps_that_it_has_not_reached() {
     assert_eq!(env.progress().await.0, WorkState::Dead);
 }
 
-// STP-11, STP-13
 #[tokio::test]
 async fn guest_that_ran_ahead_adopts_the_step_that_another_host_stored() {
     let env = TestEnv::new("1").await;
@@ -329,7 +321,8 @@ async fn guest_that_ran_ahead_adopts_the_step_that_another_host_stored() {
     assert_eq!(env.progress().await, (WorkState::Waiting, paths(&["/first", "/after-slow", "/after-x"]), 2));
 }
 
-// STP-10, PRS-1
+/// While the limiter admits no fresh rows, a response is recorded in a separate commit, and the WorkItem is claimed
+/// before its next step.
 #[tokio::test]
 async fn limiter_stops_continuations() {
     let env = TestEnv::new("1").await;

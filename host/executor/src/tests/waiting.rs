@@ -293,7 +293,6 @@ fn post(body: &'static str) -> Operation {
     })
 }
 
-// SLP-1
 #[tokio::test]
 async fn only_brief_waits_and_long_runs_stay_in_memory() {
     let after_many_steps = std::iter::repeat_n(Operation::Callback, 32).chain([wait()]).collect();
@@ -311,7 +310,6 @@ async fn only_brief_waits_and_long_runs_stay_in_memory() {
     }
 }
 
-// CHD-1, RUN-2, STP-13
 #[tokio::test]
 async fn parent_of_many_children_is_never_replayed() {
     const CHILDREN: u32 = 1_100;
@@ -325,7 +323,6 @@ async fn parent_of_many_children_is_never_replayed() {
     assert_eq!(env.starts.load(Ordering::Relaxed), 1);
 }
 
-// SIG-4
 #[tokio::test]
 async fn callback_urls_are_fresh_and_public() {
     let env = TestEnv::sequence(vec![Operation::Callback, Operation::Callback], output()).await;
@@ -339,7 +336,6 @@ async fn callback_urls_are_fresh_and_public() {
     }
 }
 
-// SLP-1
 #[tokio::test]
 async fn empty_sleep_takes_one_claim_and_no_timer() {
     let script = Arc::new(in_turn(vec![sleep(Duration::ZERO); 3], output()));
@@ -354,7 +350,6 @@ async fn empty_sleep_takes_one_claim_and_no_timer() {
     assert_eq!((timers.len(), store.messages().entries(&timers).await.unwrap().len()), (3, 0));
 }
 
-// SLP-1, STP-12
 #[tokio::test]
 async fn empty_sleep_can_be_withdrawn_before_it_is_stored() {
     let env = TestEnv::start(|received| match received {
@@ -369,14 +364,12 @@ async fn empty_sleep_can_be_withdrawn_before_it_is_stored() {
     assert_eq!(env.state().await, WorkState::Done);
 }
 
-// SLP-1
 #[tokio::test]
 async fn sleep_cannot_outlast_the_flow() {
     let env = TestEnv::sequence(vec![sleep(GuestLimits::DEFAULT.flow_age + HOUR)], output()).await;
     assert!(env.failure().await.message.contains("`limits.flow_age_seconds`"));
 }
 
-// SLP-1, TL-12
 #[tokio::test]
 async fn watchdog_cannot_take_a_sleep_for_a_backoff() {
     let env = TestEnv::sequence(vec![sleep(HOUR)], output()).await;
@@ -385,7 +378,6 @@ async fn watchdog_cannot_take_a_sleep_for_a_backoff() {
     assert_eq!(store.watchdog().watched_messages(vec![timer]).await.unwrap()[0].queued_at, None);
 }
 
-// STP-12
 #[tokio::test]
 async fn failure_does_not_wait_for_a_sleep() {
     let env = TestEnv::start(|received| match received {
@@ -397,7 +389,7 @@ async fn failure_does_not_wait_for_a_sleep() {
     assert_eq!(env.state().await, WorkState::Dead);
 }
 
-// STP-12, CHD-4
+/// A flow's output or failure is recorded only once no request is outstanding.
 #[tokio::test]
 async fn output_and_successor_wait_for_the_requests_that_nobody_awaits() {
     for (last, runs) in [(None, 1), (Some(sleep(HOUR)), 1), (Some(child(Relation::Successor)), 2)] {
@@ -412,7 +404,6 @@ async fn output_and_successor_wait_for_the_requests_that_nobody_awaits() {
     }
 }
 
-// STP-15
 #[tokio::test]
 async fn abort_is_stored_however_the_flow_ends_and_an_attempt_in_flight_delays_that_end() {
     for (end, state) in [(output(), WorkState::Done), (rejection(), WorkState::Dead), (retry(), WorkState::Delayed)] {
@@ -446,7 +437,6 @@ fn post_with(connection: &str) -> Operation {
     request.into()
 }
 
-// APP-24
 #[tokio::test]
 async fn run_keeps_its_bindings_and_its_refusals() {
     let mail = Arc::new(Mail::with(&["home", "work"]));
@@ -467,7 +457,6 @@ async fn run_keeps_its_bindings_and_its_refusals() {
     assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.connection.0)), [2]);
 }
 
-// APP-24
 #[tokio::test]
 async fn child_is_started_for_the_connection_that_it_names() {
     let Operation::Child(inheriting) = child(Relation::Awaited) else { unreachable!() };
@@ -484,7 +473,6 @@ async fn child_is_started_for_the_connection_that_it_names() {
     assert_eq!((owner.connection.to_string().as_str(), env.state().await), ("mail.2", WorkState::Done));
 }
 
-// APP-24
 #[tokio::test]
 async fn message_without_a_connection_fails_its_run() {
     let end = Ok(RunOutcome::Completed(FlowOutput { messages: vec![message(Due::Now)], ..FlowOutput::EMPTY }));
@@ -507,7 +495,8 @@ impl ReadTransport for PackRetries {
     }
 }
 
-// STP-5
+/// A pack can limit the number of attempts and their total time, and name statuses that are not retried, unless the
+/// operator overrides these settings.
 #[tokio::test]
 async fn operator_can_override_the_retries_of_a_pack() {
     let own = Retries { attempts: Some(1), time: Some(HOUR), allow: vec![503] };
@@ -525,7 +514,8 @@ async fn operator_can_override_the_retries_of_a_pack() {
     }
 }
 
-// GST-5, STP-7
+/// A guest's clock shows the time at which its current segment first ran. That time is recorded together with the first
+/// thing that depends on it.
 #[tokio::test]
 async fn clock_shows_when_a_segment_first_ran_also_in_a_replay() {
     let script = |end| Arc::new(in_turn(vec![post("a"), post("b")], end));
@@ -544,7 +534,6 @@ async fn clock_shows_when_a_segment_first_ran_also_in_a_replay() {
     assert_eq!(*env.clocks.lock(), [21], "a run that is done is replayed from its start");
 }
 
-// GST-5
 #[tokio::test]
 async fn retry_has_a_new_clock_only_after_its_stored_steps() {
     for (operations, expected) in [(Vec::new(), &[3_600][..]), (vec![post("a")], &[0, 3_600])] {
@@ -559,7 +548,6 @@ async fn retry_has_a_new_clock_only_after_its_stored_steps() {
     }
 }
 
-// CAN-1
 #[tokio::test]
 async fn loop_that_ignores_its_cancellation_sends_nothing_more() {
     let env = TestEnv::sequence(vec![post("mail"); 40], output()).await;
@@ -569,7 +557,6 @@ async fn loop_that_ignores_its_cancellation_sends_nothing_more() {
     assert_eq!(env.harness.raw_connection().await.count("SELECT count(*) FROM message").await, 2);
 }
 
-// CAN-1
 #[tokio::test]
 async fn cancelled_run_compensates_and_a_failed_compensation_is_seen() {
     for (end, status) in [(gives_up(), "cancelled"), (output(), "cancelled"), (rejection(), "failed")] {
@@ -586,7 +573,6 @@ async fn cancelled_run_compensates_and_a_failed_compensation_is_seen() {
     }
 }
 
-// CAN-1
 #[tokio::test]
 async fn run_that_fails_before_it_learns_of_its_cancellation_is_not_retried() {
     let env = TestEnv::sequence(vec![wait()], output()).await;
@@ -595,14 +581,14 @@ async fn run_that_fails_before_it_learns_of_its_cancellation_is_not_retried() {
     assert_eq!(env.progress().await, ("cancelled", 1));
 }
 
-// CAN-1
 #[tokio::test]
 async fn giving_up_without_a_cancellation_is_a_rejection() {
     let env = TestEnv::sequence(Vec::new(), gives_up()).await;
     assert_eq!(env.failure().await, Failure::new(FailureClass::Rejected, "gave up"));
 }
 
-// RPL-6
+/// A replay never silently repeats a write that has succeeded. If it would start over, change such a write or go on
+/// without it, it stops and shows the difference, unless the operator has allowed that.
 #[tokio::test]
 async fn replay_stops_before_it_could_repeat_a_write() {
     let mut env = TestEnv::sequence(vec![post("secret")], rejection()).await;
@@ -620,7 +606,6 @@ async fn replay_stops_before_it_could_repeat_a_write() {
     assert_eq!(env.state().await, WorkState::Waiting);
 }
 
-// RPL-6
 #[tokio::test]
 async fn replay_may_reuse_a_write_or_finish_without_it() {
     for (operations, state) in [(vec![post("a"), post("b")], WorkState::Waiting), (Vec::new(), WorkState::Done)] {

@@ -162,7 +162,6 @@ impl CgroupVersion {
 mod tests {
     use super::*;
 
-    // PRS-3
     #[test]
     fn parses_meminfo_and_cgroup_files() {
         let text = "MemTotal:       16266836 kB\nMemFree:          481516 kB\nMemAvailable:    9999999 kB\n";
@@ -176,7 +175,6 @@ mod tests {
         assert_eq!(CGROUP_V2.parse_membership(membership), Some(Path::new("unified")));
     }
 
-    // PRS-3, WRK-3
     #[test]
     fn reports_disk_and_descriptor_headroom() {
         let dir = tempfile::tempdir().unwrap();

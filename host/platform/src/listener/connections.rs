@@ -198,7 +198,6 @@ mod tests {
         connections.insert(([127, 0, 0, 1], 1).into(), descriptor)
     }
 
-    // ADM-8, SHR-5
     #[test]
     fn authenticated_flood_evicts_neither_new_clients_nor_other_tenants() {
         let connections = Connections::new(8, Gauge::noop(), Counter::noop());
@@ -211,7 +210,6 @@ mod tests {
         assert_eq!(flood.iter().position(|client| !client.eviction.is_cancelled()), Some(94));
     }
 
-    // ACC-8
     #[test]
     fn only_a_tenant_above_its_share_loses_keep_alive() {
         let (connections, quota) = (Connections::new(2, Gauge::noop(), Counter::noop()), Quota::new(16, Gauge::noop()));
@@ -222,7 +220,6 @@ mod tests {
         assert_eq!((noisy[0].end_request(), quiet[0].end_request()), (false, true));
     }
 
-    // ACC-7
     #[test]
     fn transferred_connections_are_bound_by_their_quota_and_never_evicted() {
         let connections = Connections::new(2, Gauge::noop(), Counter::noop());

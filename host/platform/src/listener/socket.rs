@@ -189,7 +189,6 @@ mod tests {
 
     use super::*;
 
-    // ACC-8
     #[tokio::test]
     async fn write_fails_if_the_client_reads_nothing_or_too_little() {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -243,7 +243,6 @@ impl Drop for InUse {
 mod tests {
     use super::*;
 
-    // HTP-12
     #[tokio::test(start_paused = true)]
     async fn only_data_time_and_uploads_earn_credit() {
         let meter = Meter::new();
@@ -258,7 +257,6 @@ mod tests {
         assert!(meter.record_read(100).is_err() && meter.check_open().is_err());
     }
 
-    // HTP-12
     #[tokio::test]
     async fn paced_connection_waits_for_its_request() {
         let meter = Meter::new();

@@ -51,7 +51,7 @@ fn tenant_secret_overrides_shared_secret() {
     assert_eq!(fixture.get("other", "github").unwrap(), [b"shared".to_vec()]);
 }
 
-// TEN-2
+/// The routes of a tenant created at runtime use a shared secret only if an operator has marked it for that.
 #[test]
 fn route_of_a_runtime_tenant_uses_a_shared_file_only_if_it_is_marked() {
     let fixture = Fixture::new();
@@ -205,7 +205,6 @@ fn missing_directory_error_includes_path() {
     assert!(text.contains(absent.to_str().unwrap()) && text.contains("cannot be opened"), "{text}");
 }
 
-// OBS-3
 #[test]
 fn debug_output_is_redacted() {
     assert_eq!(format!("{:?}", Secret::new(*b"hunter2")), "Secret(..)");

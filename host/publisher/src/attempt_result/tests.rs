@@ -32,7 +32,6 @@ fn classify_with(status: u16, retry_after: Option<&'static str>, permanent_statu
     )
 }
 
-// TL-6
 #[test]
 fn statuses_map_to_outcome_and_health() {
     use lanes::AttemptHealth::{Healthy, Inconclusive, Invalid, Rejected};
@@ -55,7 +54,6 @@ fn statuses_map_to_outcome_and_health() {
     }
 }
 
-// LAN-3
 #[test]
 fn only_configured_statuses_are_permanent() {
     let result = classify_with(422, None, &[422]);
@@ -63,7 +61,6 @@ fn only_configured_statuses_are_permanent() {
     assert_eq!(classify_with(400, None, &[422]).outcome(), Outcome::Retriable { retry_after: None });
 }
 
-// LAN-1
 #[test]
 fn lane_delay_follows_retry_after_or_defaults_when_busy() {
     for status in [403, 429, 503] {
@@ -79,7 +76,6 @@ fn lane_delay_follows_retry_after_or_defaults_when_busy() {
     }
 }
 
-// TL-6
 #[test]
 fn unsent_is_retriable_and_no_response_is_unknown() {
     let refused = ConnectError::Dial(io::ErrorKind::ConnectionRefused.into());
@@ -92,7 +88,6 @@ fn unsent_is_retriable_and_no_response_is_unknown() {
     assert_eq!((result.outcome(), result.health(1)), (Outcome::Unknown, lanes::AttemptHealth::Rejected));
 }
 
-// LAN-3
 #[test]
 fn host_failures_consume_no_attempt() {
     for result in [
@@ -118,7 +113,6 @@ fn error_messages_are_truncated() {
     assert!(text.len() <= failure::FAILURE_MESSAGE_BYTES_MAX);
 }
 
-// LAN-3
 #[test]
 fn repeated_failures_count_only_if_the_message_cannot_be_the_cause() {
     for status in [400, 500, 502, 503, 504] {
@@ -128,7 +122,6 @@ fn repeated_failures_count_only_if_the_message_cannot_be_the_cause() {
     assert_eq!(AttemptResult::not_sent("refused").health(2), lanes::AttemptHealth::Failed);
 }
 
-// LAN-9
 #[test]
 fn message_that_fails_again_shows_no_overload() {
     let load = |status, attempt| AttemptReport::from(classify(status, None)).load(attempt, Duration::ZERO, RETRY.max);
@@ -136,7 +129,6 @@ fn message_that_fails_again_shows_no_overload() {
     assert_eq!(load(503, 2), lanes::Load::Unknown);
 }
 
-// BLB-6, LAN-5
 #[test]
 fn refunded_attempt_waits_at_most_a_tenth_of_the_outage() {
     let policy = forebay_core::model::destination::DEFAULT_DELIVERY_POLICY;

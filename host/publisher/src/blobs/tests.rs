@@ -132,19 +132,16 @@ async fn check_life_cycle(endpoint: Option<String>) {
     assert_eq!((harness.remaining().await, blobs.check()), ((0, 0), None));
 }
 
-// BLB-1, BLB-2
 #[tokio::test(flavor = "multi_thread")]
 async fn life_cycle_in_a_directory() {
     check_life_cycle(None).await;
 }
 
-// BLB-1, BLB-2
 #[tokio::test(flavor = "multi_thread")]
 async fn life_cycle_in_a_bucket() {
     check_life_cycle(Some(format!("http://{}", fake_s3::start().await))).await;
 }
 
-// PRG-2
 #[tokio::test]
 async fn download_does_not_keep_waiting_for_reads_that_fail() {
     let fixture = Fixture::with(|options| options.read_timeout = Duration::from_secs(1)).await;
@@ -155,7 +152,6 @@ async fn download_does_not_keep_waiting_for_reads_that_fail() {
     assert!(timeouts <= 2, "only the two reads before the first byte may wait, but {timeouts} did");
 }
 
-// BLB-6, PRG-2
 #[tokio::test]
 async fn only_the_response_to_a_write_is_kept_if_its_bucket_refuses_it() {
     // The client library does not retry this status by itself.
@@ -177,7 +173,6 @@ async fn only_the_response_to_a_write_is_kept_if_its_bucket_refuses_it() {
     assert!(remaining.lock().is_empty());
 }
 
-// BLB-6
 #[tokio::test(flavor = "multi_thread")]
 async fn response_to_a_write_reaches_the_bucket_with_and_without_the_spool() {
     let (tenant, bytes) = (tenant(), content(BUCKET_PART_BYTES + 1));
@@ -194,7 +189,6 @@ async fn response_to_a_write_reaches_the_bucket_with_and_without_the_spool() {
     }
 }
 
-// BLB-6, PRG-2
 #[tokio::test]
 async fn response_to_a_write_outlasts_an_outage_of_the_object_store() {
     let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(5 * FILE_PART_BYTES + 1));
@@ -226,7 +220,6 @@ async fn response_to_a_write_outlasts_an_outage_of_the_object_store() {
     assert!(catalog.with_parts(&[kept.id, erased.id]).await.unwrap().is_empty());
 }
 
-// BLB-6
 #[tokio::test]
 async fn blob_that_an_earlier_release_has_left_in_the_spool_is_kept() {
     let (harness, bytes) = (Harness::open(None, 0).await, content(FILE_PART_BYTES));
@@ -241,7 +234,6 @@ async fn blob_that_an_earlier_release_has_left_in_the_spool_is_kept() {
     assert!(restarted.blobs.read(blob, 0..blob.size).await.unwrap() == bytes);
 }
 
-// TL-16
 #[tokio::test]
 async fn response_waits_for_the_store_until_that_closes() {
     let harness = Harness::open(None, 0).await;
@@ -252,7 +244,6 @@ async fn response_waits_for_the_store_until_that_closes() {
     assert_eq!(harness.write(&content(7)).await, Err(WriteError::Unavailable(Unavailable::Database)));
 }
 
-// MOV-1
 #[tokio::test(flavor = "multi_thread")]
 async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
     let harness = Harness::open(None, 0).await;
@@ -271,7 +262,6 @@ async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
     assert!(blobs.read(blob, 0..blob.size).await.unwrap() == bytes);
 }
 
-// BLB-4
 #[tokio::test]
 async fn body_beyond_a_limit_is_not_kept() {
     let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(3 * FILE_PART_BYTES));
@@ -293,7 +283,7 @@ fn after(action: impl Future<Output = ()>, bytes: &Bytes) -> impl futures_util::
     stream::once(action.map(|()| Ok(Bytes::new()))).chain(chunks(bytes))
 }
 
-// BLB-4
+/// If the object store is a directory, blobs leave a reserve of the disk free, and no tenant can take all of the rest.
 #[tokio::test]
 async fn share_of_the_disk_covers_blobs_that_began_later() {
     let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(1_000));
@@ -307,7 +297,6 @@ async fn share_of_the_disk_covers_blobs_that_began_later() {
     assert_eq!(harness.blobs.write(new, after(later, &bytes)).await, Err(Unavailable::Disk.into()));
 }
 
-// BLB-2, BLB-5
 #[tokio::test(flavor = "multi_thread")]
 async fn writer_stops_when_its_blob_is_discarded() {
     let (tenant, bytes) = (tenant(), content(BUCKET_PART_BYTES + 1));
@@ -329,7 +318,6 @@ async fn writer_stops_when_its_blob_is_discarded() {
     }
 }
 
-// BLB-6
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_downloads_do_not_hold_up_files_small_bodies_or_responses_to_writes() {
     let (tenant, bytes) = (tenant(), content(1 << 20));
@@ -344,7 +332,7 @@ async fn slow_downloads_do_not_hold_up_files_small_bodies_or_responses_to_writes
     }
 }
 
-// BLB-3, BLB-6
+/// A request with an unknown blob, or with a range beyond a blob's end, fails before anything is sent.
 #[tokio::test]
 async fn attachment_must_be_a_range_of_an_intact_blob() {
     let harness = Harness::open(None, 0).await;
@@ -367,7 +355,6 @@ async fn attachment_must_be_a_range_of_an_intact_blob() {
     assert_eq!(blobs.check(), None);
 }
 
-// BLB-5
 #[tokio::test]
 async fn object_without_a_row_is_deleted_after_a_week() {
     let harness = Harness::open(None, 0).await;
@@ -383,7 +370,6 @@ async fn object_without_a_row_is_deleted_after_a_week() {
     }
 }
 
-// BLB-8
 #[tokio::test]
 async fn bucket_that_is_emptied_or_read_only_fails_the_check() {
     let endpoint = format!("http://{}", fake_s3::start().await);
@@ -409,7 +395,6 @@ async fn bucket_that_is_emptied_or_read_only_fails_the_check() {
     assert!(report(&read_only).await.starts_with("failed to write"));
 }
 
-// BLB-8
 #[tokio::test]
 async fn isolated_host_stores_only_what_cannot_be_fetched_again() {
     let harness = Harness::open(None, 0).await;
@@ -428,7 +413,6 @@ async fn isolated_host_stores_only_what_cannot_be_fetched_again() {
 mod extended {
     use super::*;
 
-    // BLB-1, BLB-2
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs s3"]
     async fn life_cycle_in_moto() {

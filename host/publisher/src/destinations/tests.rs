@@ -77,7 +77,6 @@ impl Harness {
     }
 }
 
-// LAN-6
 #[tokio::test]
 async fn config_overrides_stored_and_invalid_ones_are_reported() {
     let harness = Harness::open().await;
@@ -115,7 +114,6 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
     assert_eq!(harness.registry.subscribe().borrow().ordering_of(&"crm".parse().unwrap()), Ordering::Exact);
 }
 
-// LAN-6
 #[tokio::test]
 async fn secret_must_exist_for_at_least_one_tenant() {
     let harness = Harness::open().await;
@@ -140,7 +138,6 @@ async fn secret_must_exist_for_at_least_one_tenant() {
     assert_eq!(warnings, ["4 is too many"]);
 }
 
-// LAN-6, LAN-4
 #[tokio::test]
 async fn invalid_destination_keeps_its_ordering() {
     let harness = Harness::open().await;
@@ -162,7 +159,6 @@ async fn invalid_destination_keeps_its_ordering() {
     assert_eq!(order(), Ordering::Hashed { domains: 3 });
 }
 
-// LAN-6
 #[tokio::test]
 async fn poller_restarts_after_panic_and_fails_readiness_at_limit() {
     let harness = Harness::open().await;
@@ -199,7 +195,6 @@ async fn changed_resource_wakes_the_poller() {
     }
 }
 
-// TEN-9
 #[tokio::test]
 async fn changes_leave_the_other_destinations_in_place() {
     let harness = Harness::open().await;
@@ -214,7 +209,6 @@ async fn changes_leave_the_other_destinations_in_place() {
     assert_eq!(harness.names(), ["crm", "fixed", "acme.b"]);
 }
 
-// LAN-9
 #[test]
 fn partitions_cannot_multiply_a_configured_limit() {
     for document in [
@@ -228,7 +222,6 @@ fn partitions_cannot_multiply_a_configured_limit() {
     }
 }
 
-// LAN-9
 #[test]
 fn destination_or_preset_gives_the_starting_limit() {
     for (document, host_max, expected) in [
@@ -243,7 +236,6 @@ fn destination_or_preset_gives_the_starting_limit() {
     }
 }
 
-// LAN-9, STP-17
 #[test]
 fn only_an_exact_limit_keeps_steps_on_one_shard() {
     for (setting, keeps_steps_local) in [("in_flight_initial", true), ("in_flight_messages", false)] {
@@ -255,7 +247,6 @@ fn only_an_exact_limit_keeps_steps_on_one_shard() {
     }
 }
 
-// HTP-9, HTP-11
 #[test]
 fn settings_that_would_reach_too_far_are_refused() {
     for (name, setting, problem) in [

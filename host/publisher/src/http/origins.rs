@@ -110,7 +110,6 @@ mod tests {
         shares.acquire(EndpointName::parse("acme/api").unwrap(), 4, origin.to_owned()).await
     }
 
-    // HTP-10
     #[tokio::test(start_paused = true)]
     async fn dropped_permit_wakes_every_waiter() {
         let shares = OriginShares::default();
@@ -123,7 +122,6 @@ mod tests {
         assert!(other_origin.is_woken());
     }
 
-    // HTP-10
     #[tokio::test(start_paused = true)]
     async fn response_extends_a_wait_that_has_begun() {
         let shares = OriginShares::default();

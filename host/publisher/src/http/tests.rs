@@ -144,7 +144,6 @@ async fn message_follows_no_redirect_to_another_origin() {
     assert!(!target.open.has_changed().unwrap(), "unexpected connection");
 }
 
-// HTP-2
 #[tokio::test]
 async fn message_follows_only_redirects_that_repeat_it() {
     for (status, is_followed) in [(301, true), (302, false), (303, false), (307, true), (308, true)] {
@@ -160,7 +159,6 @@ async fn message_follows_only_redirects_that_repeat_it() {
     }
 }
 
-// HTP-1
 #[tokio::test]
 async fn outside_host_affects_neither_circuit_nor_lane() {
     for response in [SinkResponse::status(429), SinkResponse::status(500), SinkResponse::Close] {
@@ -194,7 +192,6 @@ async fn stand_in_gets_the_requests_for_other_hosts() {
     }
 }
 
-// TL-6
 #[tokio::test]
 async fn missing_response_has_unknown_outcome() {
     for response in [
@@ -223,7 +220,7 @@ async fn broken_body_does_not_change_outcome() {
     }
 }
 
-// HTP-4, HTP-5
+/// A cut response leaves the outcome unknown, and marks a write as unfinished.
 #[tokio::test]
 async fn cut_response_counts_only_for_a_write() {
     let cut_off = "HTTP/1.1 201 Created\r\ncontent-length: 100\r\n\r\nx";
@@ -237,7 +234,6 @@ async fn cut_response_counts_only_for_a_write() {
     }
 }
 
-// HTP-4
 #[tokio::test]
 async fn untidy_head_is_accepted() {
     let many = "x-a: 1\r\n".repeat(255);
@@ -247,7 +243,8 @@ async fn untidy_head_is_accepted() {
     }
 }
 
-// HTP-5
+/// A response whose head is too large or cannot be parsed counts as cut off, and the error names the limit or the
+/// cause.
 #[tokio::test]
 async fn unreadable_head_counts_as_a_cut_response() {
     let with_headers = |headers: &str| SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\n{headers}\r\n"));
@@ -274,7 +271,6 @@ async fn unreadable_head_counts_as_a_cut_response() {
     }
 }
 
-// HTP-3, HTP-4
 #[tokio::test]
 async fn unsupported_transfer_coding_ends_a_step_and_repeats_no_message() {
     let response = "HTTP/1.1 200 OK\r\ntransfer-encoding: gzip, chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
@@ -307,7 +303,6 @@ async fn endless_body_is_read_only_up_to_limit() {
     }
 }
 
-// TL-6
 #[tokio::test]
 async fn connect_failures_are_retriable() {
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -414,7 +409,6 @@ async fn failing_requests_leak_no_connections_or_tasks() {
     }
 }
 
-// TL-7
 #[tokio::test]
 async fn connect_is_aborted_when_lease_expires() {
     // Accepts TCP connections but never completes a TLS handshake.
@@ -461,7 +455,6 @@ async fn one_stale_connection_retires_the_others() {
     assert_eq!(send().await, Outcome::Published);
 }
 
-// TL-6
 #[tokio::test]
 async fn stale_connections_never_hold_or_end_a_message() {
     for uncertain in [UncertainPolicy::Hold, UncertainPolicy::End] {
@@ -474,7 +467,6 @@ async fn stale_connections_never_hold_or_end_a_message() {
     }
 }
 
-// OBS-3
 #[test]
 fn echoed_path_and_query_are_masked() {
     let mask = |url: &'static str| mask_url(b"Cannot POST /h/abc?t=1".to_vec(), &Uri::from_static(url));

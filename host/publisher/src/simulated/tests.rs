@@ -32,7 +32,8 @@ fn attempt(request: &mut SimulatedRequest, status: Option<u16>) -> (Duration, Op
     (at.since(START), decision.outcome)
 }
 
-// HTP-5
+/// After an attempt that may have been carried out, a step's request is repeated only if it is safe to repeat, or if
+/// the operator has set `uncertain = "retry"`. Any other write is held.
 #[test]
 fn write_that_may_have_been_carried_out_is_held_unless_it_is_safe_to_repeat() {
     for status in [Some(500), Some(502), Some(504), None] {
@@ -49,7 +50,6 @@ fn write_that_may_have_been_carried_out_is_held_unless_it_is_safe_to_repeat() {
     }
 }
 
-// HTP-5
 #[test]
 fn write_that_was_not_carried_out_is_retried() {
     let mut write = request(Method::POST, Repetition::Unsafe);
@@ -60,7 +60,7 @@ fn write_that_was_not_carried_out_is_retried() {
     assert_eq!(attempt(&mut write, Some(201)).1.unwrap().unwrap().status, 201);
 }
 
-// LAN-5
+/// After an outage, a message is due again within a tenth of the outage or 10 s, whichever is more.
 #[test]
 fn retry_follows_within_a_tenth_of_the_outage_for_72_hours() {
     for status in [Some(503), Some(502), Some(429), None] {

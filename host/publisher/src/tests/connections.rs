@@ -49,7 +49,6 @@ impl Fixture {
     }
 }
 
-// APP-30
 #[tokio::test]
 async fn backoff_is_stored_for_the_connection_that_was_throttled() {
     let response = "HTTP/1.1 429 Wait\r\nretry-after: 30\r\ncontent-length: 0\r\n\r\n";
@@ -62,7 +61,6 @@ async fn backoff_is_stored_for_the_connection_that_was_throttled() {
     assert_eq!(Vec::from_iter(backoffs.into_iter().map(|backoff| backoff.endpoint)), [message.endpoint()]);
 }
 
-// APP-24, APP-30
 #[tokio::test]
 async fn outdated_message_fails_without_the_rate_limit_or_the_circuit() {
     let mut sink = Sink::start(|_| SinkResponse::status(200)).await;

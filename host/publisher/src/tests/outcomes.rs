@@ -2,7 +2,6 @@
 
 use super::*;
 
-// TL-4
 #[tokio::test]
 async fn unconfirmed_admission_sends_once() {
     for loss in CommitFault::ALL {
@@ -18,7 +17,6 @@ async fn unconfirmed_admission_sends_once() {
     }
 }
 
-// TL-4
 #[tokio::test]
 async fn unconfirmed_outcome_is_recorded_once() {
     for (loss, status) in CommitFault::ALL.into_iter().flat_map(|loss| [200, 500, 404].map(|status| (loss, status))) {
@@ -46,7 +44,6 @@ async fn unconfirmed_outcome_is_recorded_once() {
     }
 }
 
-// TL-6
 #[tokio::test]
 async fn retries_reuse_webhook_id_until_dead() {
     let mut sink = Sink::start(|_| SinkResponse::status(500)).await;
@@ -70,7 +67,6 @@ async fn retries_reuse_webhook_id_until_dead() {
     assert_eq!(fixture.state(message.id).await, MessageState::Dead);
 }
 
-// TL-6
 #[tokio::test]
 async fn unknown_outcome_follows_uncertain_policy() {
     let sink = Sink::start(|_| SinkResponse::Close).await;
@@ -105,7 +101,6 @@ async fn retry_after_delays_lane_up_to_max() {
     }
 }
 
-// STP-17
 #[tokio::test]
 async fn pause_is_stored_even_if_its_shard_has_moved() {
     let (mut sink, permits) = held_sink("429 No\r\nretry-after: 30").await;
@@ -119,7 +114,6 @@ async fn pause_is_stored_even_if_its_shard_has_moved() {
     assert_eq!(Vec::from_iter(stored.iter().map(|backoff| backoff.ends_at)), [START + Duration::from_secs(30)]);
 }
 
-// TL-16
 #[tokio::test]
 async fn outcome_is_kept_until_the_store_returns_or_closes() {
     for is_closed in [false, true] {
@@ -168,7 +162,6 @@ async fn missing_secret_blocks_delivery_until_added() {
     assert_eq!(received.header("webhook-signature").unwrap().split(' ').count(), 2, "one signature per secret");
 }
 
-// LAN-3
 #[tokio::test]
 async fn missing_secret_consumes_no_attempts() {
     let sink = Sink::start(|_| SinkResponse::status(500)).await;
@@ -194,7 +187,6 @@ async fn missing_secret_consumes_no_attempts() {
     }
 }
 
-// LAN-3, TL-4
 #[tokio::test]
 async fn unconfirmed_refund_is_recorded_once() {
     for loss in CommitFault::ALL {
@@ -214,7 +206,6 @@ async fn unconfirmed_refund_is_recorded_once() {
     }
 }
 
-// LAN-5
 #[tokio::test]
 async fn throttling_backs_off_without_consuming_attempts() {
     let sink = Sink::start(|_| SinkResponse::status(429)).await;
@@ -239,7 +230,6 @@ async fn attempt_log_has_the_first_kib_of_an_oversized_response() {
     assert_eq!((attempt.status, attempt.response), (Some(404), "x".repeat(1_024)));
 }
 
-// LAN-6
 #[tokio::test]
 async fn admitted_attempt_survives_a_change_of_host() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;

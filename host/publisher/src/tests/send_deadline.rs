@@ -41,7 +41,6 @@ impl Breakpoint {
     }
 }
 
-// TL-5, TL-7
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_owner_does_not_send_after_takeover() {
     let mut sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -103,7 +102,6 @@ async fn paused_owner_does_not_send_after_takeover() {
     assert!(sink.received.try_recv().is_err());
 }
 
-// TL-7
 #[tokio::test]
 async fn expired_lease_records_unsent_attempt() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -119,7 +117,7 @@ async fn expired_lease_records_unsent_attempt() {
     assert!(!sink.open.has_changed().unwrap(), "unexpected connection");
 }
 
-// TL-3
+/// A message is published only while the latest time that it can be is before its expiry.
 #[tokio::test]
 async fn possibly_expired_message_returns_to_shard() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -131,7 +129,7 @@ async fn possibly_expired_message_returns_to_shard() {
     assert_eq!(after(fixture.publish_one(&message).await), AfterAttempt::Published);
 }
 
-// TL-3: an index write can stall between reading the clock and handing over the batch.
+/// An index write can stall between reading the clock and handing over the batch.
 #[tokio::test]
 async fn stale_clock_reading_does_not_bypass_expiry() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -195,7 +193,6 @@ async fn checks_before_sending(body: &'static [u8]) -> Vec<Option<tokio::task::I
     }
 }
 
-// TL-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_expiring_before_write_is_not_sent() {
     // hyper does not poll an empty body, but the deadline must still be checked.

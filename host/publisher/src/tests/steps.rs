@@ -93,7 +93,7 @@ async fn exhaust(response: Option<SinkResponse>, retries: Retries) -> (u32, Resu
     panic!("the step is still being retried")
 }
 
-// FND-3, HTP-5
+/// From the second attempt of a write that times out or is cut off, the run is reported as stuck.
 #[tokio::test]
 async fn write_that_is_safe_to_repeat_is_stuck_from_its_second_cut_response() {
     const RESETS: usize = 3;
@@ -117,7 +117,7 @@ async fn write_that_is_safe_to_repeat_is_stuck_from_its_second_cut_response() {
     assert_eq!(fixture.ending(run, 0).await, None);
 }
 
-// STP-5
+/// When the attempts are exhausted, the flow receives the response to the last one.
 #[tokio::test]
 async fn step_ends_with_its_last_attempt() {
     for (response, ending) in failures() {
@@ -128,7 +128,6 @@ async fn step_ends_with_its_last_attempt() {
     }
 }
 
-// STP-5
 #[tokio::test]
 async fn step_ends_when_its_next_attempt_would_be_too_late() {
     for (response, ending) in failures() {
@@ -138,7 +137,6 @@ async fn step_ends_when_its_next_attempt_would_be_too_late() {
     }
 }
 
-// STP-5
 #[tokio::test]
 async fn failure_of_the_host_is_not_the_last_attempt() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -149,7 +147,6 @@ async fn failure_of_the_host_is_not_the_last_attempt() {
     assert_eq!(after(fixture.publish_one(&claims[0]).await).state(), MessageState::RetryWait);
 }
 
-// STP-15
 #[tokio::test]
 async fn abort_drops_only_its_own_attempt() {
     let unfinished = "HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\n".to_owned();
@@ -171,7 +168,6 @@ async fn abort_drops_only_its_own_attempt() {
     }
 }
 
-// STP-15
 #[tokio::test]
 async fn abort_wakes_its_attempt_at_the_first_poll() {
     let sink = Sink::start(|_| SinkResponse::Hang).await;

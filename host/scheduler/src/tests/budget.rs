@@ -49,7 +49,6 @@ impl Host {
 
 const SHARED_BUDGET_DENIAL: Tick = Tick::Denied(Reason::BudgetShared);
 
-// PRS-2
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn two_hosts_share_and_fill_one_budget() {
@@ -67,7 +66,7 @@ async fn two_hosts_share_and_fill_one_budget() {
     assert_eq!(first.tick().await, SHARED_BUDGET_DENIAL);
 }
 
-// PRS-2
+/// All hosts on the database share the drain budget, and it is exact.
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn concurrent_claims_never_exceed_the_budget() {
@@ -84,7 +83,6 @@ async fn concurrent_claims_never_exceed_the_budget() {
     }
 }
 
-// PRS-2, CLM-5
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn dead_host_rows_are_reclaimed_despite_full_budget() {

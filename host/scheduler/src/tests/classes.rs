@@ -20,7 +20,8 @@ fn free_slots(executors: &Executors) -> [u32; Shape::COUNT] {
     Shape::ALL.map(|shape| executors.slots().free_for(&layout, shape))
 }
 
-// QCL-5
+/// Before reading candidates, the scheduler picks one executor shape and reserves only that shape's free slots. It
+/// never reserves slots of other shapes only to release them.
 #[tokio::test]
 async fn claim_reserves_only_slots_of_its_shape() {
     let harness = Harness::new().await;
@@ -45,7 +46,6 @@ async fn claim_reserves_only_slots_of_its_shape() {
     }
 }
 
-// QCL-5, PRS-2
 #[tokio::test]
 async fn empty_shape_consumes_no_budget() {
     let harness = Harness::new().await;
@@ -58,7 +58,6 @@ async fn empty_shape_consumes_no_budget() {
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Reason::BudgetExhausted));
 }
 
-// QCL-6, QCL-1
 #[tokio::test]
 async fn bulk_backlog_leaves_quarter_of_slots_for_interactive() {
     for (profile, bulk_rows) in [(Profile::Reserved, 12), (Profile::DefaultHeavy, 12)] {
@@ -78,7 +77,6 @@ async fn bulk_backlog_leaves_quarter_of_slots_for_interactive() {
     }
 }
 
-// QCL-6, QCL-4
 #[tokio::test]
 async fn interactive_flood_leaves_quarter_of_slots_for_bulk() {
     for profile in [Profile::Reserved, Profile::DefaultHeavy] {
@@ -95,7 +93,6 @@ async fn interactive_flood_leaves_quarter_of_slots_for_bulk() {
     }
 }
 
-// QCL-4
 #[tokio::test]
 async fn shape_falls_back_when_preferred_class_is_empty() {
     let harness = Harness::new().await;
@@ -106,7 +103,7 @@ async fn shape_falls_back_when_preferred_class_is_empty() {
     assert_eq!(free_slots(&executors), [0; Shape::COUNT], "no slot stays idle waiting for bulk work");
 }
 
-// QCL-6: Interactive work starts without waiting for a bulk slot to be freed.
+/// Interactive work starts without waiting for a bulk slot to be freed.
 #[tokio::test]
 async fn interactive_enqueue_wakes_scheduler_under_bulk_load() {
     let harness = Harness::with_system_clock().await;

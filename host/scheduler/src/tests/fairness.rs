@@ -31,7 +31,7 @@ async fn execution_order(weight_of_b: u32, duration_of_a: Duration) -> String {
     order
 }
 
-// CLM-10
+/// Tenants with ready work share a pack's executors and readers by weight.
 #[tokio::test]
 async fn tenants_share_executor_time_by_weight() {
     assert_eq!(execution_order(1, Duration::ZERO).await, "abababababab");
@@ -62,13 +62,13 @@ async fn assert_quiet_tenant_runs(options: ExecuteOptions, started: [usize; 6]) 
     }
 }
 
-// SHR-6
+/// Flows that compute or wait for reads hold only their tenant's share. Other tenants' flows start without waiting for
+/// them to end.
 #[tokio::test]
 async fn slow_flows_of_several_tenants_do_not_hold_all_executors() {
     assert_quiet_tenant_runs(ExecuteOptions::default(), [64, 16, 10, 8, 6, 5]).await;
 }
 
-// SHR-6
 #[tokio::test]
 async fn slow_flows_of_several_tenants_do_not_hold_all_memory_for_bodies() {
     assert_quiet_tenant_runs(ExecuteOptions { bodies_bytes_max: 1, ..ExecuteOptions::default() }, [1; 6]).await;

@@ -17,7 +17,6 @@ async fn claim_manually(
     reply.await.unwrap()
 }
 
-// CLM-1, SCH-1
 #[tokio::test]
 async fn manual_claim_skips_queue_but_keeps_lane_order() {
     let harness = Harness::new().await;
@@ -52,7 +51,6 @@ async fn manual_claim_skips_queue_but_keeps_lane_order() {
     assert_eq!(harness.detail(successor).await.state, WorkState::Ready);
 }
 
-// CLM-1, PRS-1
 #[tokio::test]
 async fn manual_claim_respects_lanes_delays_and_pressure() {
     let harness = Harness::new().await;

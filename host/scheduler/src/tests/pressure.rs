@@ -9,7 +9,6 @@ fn pressure_with(adjust: impl FnOnce(&mut HostPressure)) -> HostPressure {
     host
 }
 
-// PRS-3
 #[tokio::test]
 async fn host_pressure_shrinks_or_denies_claims() {
     let harness = Harness::new().await;
@@ -39,7 +38,6 @@ async fn host_pressure_shrinks_or_denies_claims() {
     executors.idle().await;
 }
 
-// PRS-3
 #[tokio::test]
 async fn waiting_guest_calls_reduce_claim_size() {
     let harness = Harness::new().await;
@@ -59,7 +57,6 @@ async fn waiting_guest_calls_reduce_claim_size() {
     executors.idle().await;
 }
 
-// PRS-3
 #[tokio::test]
 async fn scheduler_wakes_when_pressure_eases() {
     let harness = Harness::new().await;

@@ -4,7 +4,6 @@ use forebay_testkit::{apply, only_mariadb};
 
 use super::*;
 
-// SCH-3
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn remote_enqueue_is_detected_before_poll_interval() {

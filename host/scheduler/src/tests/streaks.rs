@@ -26,7 +26,8 @@ async fn run_with_third(third: fn() -> Step) -> Vec<(WorkState, u32)> {
     states
 }
 
-// CLM-11
+/// The owner of an ordering lane's head may execute the items behind the head, and finish them in the head's
+/// transaction. Those items are never claimable in the meantime.
 #[tokio::test]
 async fn deep_lane_runs_in_order_with_few_commits() {
     let harness = Harness::new().await;
@@ -48,7 +49,6 @@ async fn deep_lane_runs_in_order_with_few_commits() {
     assert!(starts.is_empty());
 }
 
-// CLM-11, SCH-5
 #[tokio::test]
 async fn failing_or_slow_follower_does_not_affect_earlier_items() {
     let (done, blocked) = ((WorkState::Done, 1), (WorkState::Blocked, 0));
@@ -57,7 +57,7 @@ async fn failing_or_slow_follower_does_not_affect_earlier_items() {
     assert_eq!(run_with_third(|| Step::Hang).await, [done, done, (WorkState::Ready, 0), blocked]);
 }
 
-// SCH-1, PRS-1
+/// An executor goes on to the next item of its ordering lane only while the scheduler's limiter admits fresh rows.
 #[tokio::test]
 async fn pressure_that_arises_during_an_execution_stops_streaks_and_handoffs() {
     let normal = HostPressure::default();
@@ -86,7 +86,6 @@ async fn pressure_that_arises_during_an_execution_stops_streaks_and_handoffs() {
     }
 }
 
-// CLM-11, OBS-1
 #[tokio::test]
 async fn discarded_followers_are_counted_once() {
     let harness = Harness::new().await;

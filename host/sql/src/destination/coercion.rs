@@ -325,7 +325,6 @@ fn significand(number: &str) -> String {
 mod tests {
     use super::*;
 
-    // DST-4
     #[test]
     fn only_lone_surrogates_are_replaced() {
         for (json, expected) in [
@@ -337,7 +336,6 @@ mod tests {
         }
     }
 
-    // DST-4
     #[test]
     fn exponents_are_expanded_exactly() {
         for (text, expected) in [("6e-7", "0.0000006"), ("-1.50E+1", "-15.0"), ("+.5", "0.5"), ("12e2", "1200")] {
@@ -348,7 +346,6 @@ mod tests {
         }
     }
 
-    // DST-4
     #[test]
     fn long_numbers_are_found_outside_strings() {
         let exact =

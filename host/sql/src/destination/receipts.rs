@@ -265,7 +265,6 @@ mod tests {
         Receipt::of_key(&destination.parse().unwrap(), &tenant.parse().unwrap(), created_at, scope, &values)
     }
 
-    // DST-9
     #[test]
     fn receipt_depends_on_each_of_its_parts() {
         assert_parts_matter(|[tenant, key]| Receipt::of_call(&tenant.parse().unwrap(), key).id);
@@ -273,14 +272,12 @@ mod tests {
         assert_ne!(of_key(["a"; 5], 1).id, of_key(["a"; 5], 2).id);
     }
 
-    // APP-31
     #[test]
     fn connections_do_not_share_business_keys() {
         let scope = |id: &str| owned_scope("payment", &StorageScope::of_keys(&id.parse().unwrap()));
         assert_eq!(["mail.1", "mail.2", "mail.3"].map(scope), ["payment", "payment@mail.2", "payment@mail.3"]);
     }
 
-    // DST-9
     #[test]
     fn format_never_changes() {
         let call = Receipt::of_call(&"acme".parse().unwrap(), "k");
@@ -292,7 +289,6 @@ mod tests {
         );
     }
 
-    // DST-10
     #[test]
     fn result_is_read_only_with_its_own_key_and_unedited() {
         let tenant = "acme".parse().unwrap();

@@ -185,7 +185,6 @@ mod tests {
         Ok(Statement::parse("s", &spec, family)?.sql)
     }
 
-    // DST-9
     #[test]
     fn key_and_scope_need_each_other() {
         for fields in [r#""key": ["a"]"#, r#""key_scope": "s""#, r#""key": ["a"], "key_scope": """#] {

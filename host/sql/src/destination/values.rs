@@ -264,7 +264,6 @@ mod tests {
         }
     }
 
-    // APP-31
     #[test]
     fn host_binds_the_connection() {
         let own = r#"{"connection": "mail.1"}"#;
@@ -274,7 +273,6 @@ mod tests {
         assert_eq!(bind_connection(false, Some("mail.2"), own), r#""mail.1""#);
     }
 
-    // DST-9
     #[test]
     fn equal_values_have_one_text_in_a_business_key_that_never_changes() {
         for (kind, json, expected) in [

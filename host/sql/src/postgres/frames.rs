@@ -59,7 +59,6 @@ impl Frames {
 mod tests {
     use super::*;
 
-    // DST-6
     #[test]
     fn large_message_is_refused_at_its_header_however_that_is_split() {
         const STREAM: &[u8] = b"D\0\0\0\x09D\x7f\0\0\0Z\0\0\0\x05IE\x05\0\0\0";
@@ -71,7 +70,6 @@ mod tests {
         }
     }
 
-    // DST-6
     #[test]
     fn endless_small_messages_and_replies_are_refused() {
         let accepted = |meter: Meter, message: &[u8]| {

@@ -202,7 +202,6 @@ impl TlsConnect<StartupSocket> for Negotiated {
 mod tests {
     use super::*;
 
-    // SQL-3
     #[test]
     fn forbidden_method_is_refused_however_its_request_is_split() {
         const CLEAR_TEXT_PASSWORD: &[u8] = b"R\0\0\0\x08\0\0\0\x03";

@@ -87,7 +87,6 @@ mod tests {
     use super::*;
     use crate::testing::{LEASE, START, env};
 
-    // CLM-14
     #[test]
     fn write_that_hangs_is_an_outage() {
         let clock = Arc::new(ManualClock::at(START));

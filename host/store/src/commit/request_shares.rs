@@ -65,7 +65,7 @@ mod tests {
     use super::*;
     use crate::testing::{Fixture, tenant};
 
-    // ACC-8
+    /// All tenants' requests together get only a part of the database's read pool.
     #[tokio::test]
     async fn requests_leave_connections_to_the_host() {
         let fixture = Fixture::with(|options| options.read_connections = 2).await;
@@ -76,7 +76,6 @@ mod tests {
         store.read_connection().await.unwrap();
     }
 
-    // ACC-8
     #[tokio::test]
     async fn batches_do_not_fill_the_write_queue() {
         let fixture = Fixture::with(|_| {}).await;

@@ -143,7 +143,6 @@ mod tests {
     use crate::testing::START;
     use crate::tests::start;
 
-    // CRD-6
     #[apply(all_engines)]
     #[tokio::test]
     async fn reservation_fails_if_another_gets_past_the_lock() {
@@ -162,7 +161,6 @@ mod tests {
         }
     }
 
-    // CRD-6
     #[test]
     fn bucket_depends_on_the_tenant_and_the_destination() {
         assert_parts_matter(|[tenant, destination]| {

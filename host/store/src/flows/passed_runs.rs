@@ -142,7 +142,6 @@ mod tests {
 
     use super::*;
 
-    // APP-26
     #[test]
     fn only_the_scope_of_a_connection_changes_a_marker() {
         let markers = ["", "crm.1", "crm.2"]

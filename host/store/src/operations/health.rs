@@ -198,7 +198,6 @@ mod tests {
     use super::*;
     use crate::testing::{START, env};
 
-    // RDY-7
     #[test]
     fn only_sustained_failures_are_reported() {
         let clock = Arc::new(ManualClock::at(START));

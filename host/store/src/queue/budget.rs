@@ -62,7 +62,7 @@ mod tests {
     use crate::testing::pack;
     use crate::tests::start;
 
-    // PRS-2
+    /// The drain budget is exact even if the database loses a lock.
     #[apply(all_engines)]
     #[tokio::test]
     async fn claim_fails_if_another_gets_past_the_lock() {

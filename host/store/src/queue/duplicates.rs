@@ -207,7 +207,6 @@ mod tests {
     use super::*;
     use crate::testing::Fixture;
 
-    // ADM-5
     #[tokio::test]
     async fn keys_of_reused_events_depend_on_their_content_and_not_their_id() {
         let fixture = Fixture::new().await;

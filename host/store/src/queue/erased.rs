@@ -175,7 +175,6 @@ mod tests {
 
     use super::*;
 
-    // ERA-3
     #[test]
     fn hash_depends_on_the_secret_the_key_and_the_value() {
         let cases = [(0, 0, Some("a")), (1, 0, Some("a")), (0, 1, Some("a")), (0, 0, Some("")), (0, 0, None)];

@@ -483,7 +483,6 @@ mod tests {
         arrival.identity()
     }
 
-    // STP-14
     #[tokio::test]
     async fn identity_covers_exactly_what_makes_a_duplicate() {
         let fixture = Fixture::new().await;
@@ -504,7 +503,6 @@ mod tests {
         assert_ne!(identity(&first, 0), identity(&first, 1));
     }
 
-    // ERA-3
     #[test]
     fn erased_key_is_scoped_to_its_tenant_and_route() {
         assert_parts_matter(|[tenant, route, key]| {
@@ -518,7 +516,6 @@ mod tests {
         });
     }
 
-    // APP-26
     #[tokio::test]
     async fn only_a_later_connection_changes_the_digests_of_an_event() {
         let fixture = Fixture::new().await;

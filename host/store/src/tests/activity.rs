@@ -11,7 +11,6 @@ async fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-// WRK-4
 #[apply(server_dialects)]
 #[tokio::test]
 async fn upkeep_is_not_a_change() {
@@ -42,7 +41,6 @@ async fn upkeep_is_not_a_change() {
     assert_eq!(changes().await, idle + 4);
 }
 
-// WRK-4
 #[apply(server_dialects)]
 #[tokio::test]
 async fn quiet_hosts_notice_a_change_of_which_nobody_notifies_them() {

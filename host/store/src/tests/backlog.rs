@@ -53,7 +53,7 @@ impl BacklogShape {
 impl RawConnection {
     /// Inserts `rows` WorkItems (at most one million) as if they had been delivered.
     ///
-    /// Their Events are omitted because no queue operation reads them (CLM-2).
+    /// Their Events are omitted because no queue operation reads them.
     pub(super) async fn add_backlog(&mut self, shape: BacklogShape, rows: u32) {
         self.add_backlog_in("'acme'", shape, rows).await;
     }

@@ -25,7 +25,7 @@ async fn insert(session: &mut Session, transaction: i64) -> Result<(), CommitErr
 mod extended {
     use super::*;
 
-    // SQL-2, SQL-6: one test, because starting a cluster is expensive.
+    /// One test, because starting a cluster is expensive.
     #[tokio::test]
     #[ignore = "needs galera mariadb"]
     async fn galera_commits_whole_transactions_and_only_on_the_writer_node() {

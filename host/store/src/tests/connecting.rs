@@ -18,7 +18,6 @@ async fn is_encrypted(url: &str) -> Result<bool, String> {
     Ok(!cipher.is_empty())
 }
 
-// SQL-3
 #[apply(local_servers)]
 #[tokio::test]
 async fn login_verifies_password_and_certificate() {
@@ -61,7 +60,6 @@ async fn login_verifies_password_and_certificate() {
     fixture.store.close().await;
 }
 
-// SQL-3
 #[apply(local_servers)]
 #[tokio::test]
 async fn named_authority_excludes_the_public_ones() {
@@ -83,7 +81,6 @@ async fn named_authority_excludes_the_public_ones() {
     }
 }
 
-// SQL-3
 #[apply(local_servers)]
 #[tokio::test]
 async fn verification_never_falls_back_to_plaintext() {
@@ -112,7 +109,7 @@ async fn refused_setup_statement_reports_its_cause() {
     }
 }
 
-// SQL-3
+/// A mistyped parameter is an error.
 #[test]
 fn invalid_url_is_explained_without_its_password() {
     for (url, expected) in [
@@ -137,7 +134,6 @@ fn invalid_url_is_explained_without_its_password() {
     assert_eq!(format!("{url:?}"), "DatabaseUrl(::1:6432/forebay)");
 }
 
-// SQL-5
 #[test]
 fn hosts_are_listed_as_in_libpq() {
     for (url, expected) in [
@@ -153,7 +149,6 @@ fn hosts_are_listed_as_in_libpq() {
     }
 }
 
-// SQL-7
 #[apply(local_servers)]
 #[tokio::test]
 async fn altered_table_stops_the_start() {
@@ -178,7 +173,6 @@ async fn altered_table_stops_the_start() {
     }
 }
 
-// SQL-7
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn transactions_override_an_asynchronous_commit() {
@@ -190,7 +184,6 @@ async fn transactions_override_an_asynchronous_commit() {
     assert_eq!(raw.count("SELECT count(*) WHERE current_setting('synchronous_commit') = 'on'").await, 1);
 }
 
-// SQL-4
 #[apply(server_engines)]
 #[tokio::test]
 async fn reconnect_replaces_every_connection() {
@@ -208,7 +201,8 @@ async fn reconnect_replaces_every_connection() {
     tokio::time::timeout(Duration::from_secs(25), requests).await.unwrap();
 }
 
-// SQL-15
+/// If all open connections stop responding while new ones work, the first transaction that times out makes the host
+/// replace all of them and repeat its reads. Without a pooler, the host also ends their sessions.
 #[apply(server_engines)]
 #[tokio::test]
 async fn silent_connections_are_given_up_together() {

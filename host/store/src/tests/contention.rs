@@ -197,7 +197,7 @@ fn conflicts() -> u64 {
     line.map_or(0, |count| count.parse().unwrap())
 }
 
-// MAT-3, CLM-1, CLM-3, TL-2: no operation fails, and no feed consumer skips a message.
+/// No operation fails, and no feed consumer skips a message.
 #[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contending_writers_never_fail() {

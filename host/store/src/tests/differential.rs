@@ -94,7 +94,6 @@ fn env_u64(name: &str, default: u64) -> u64 {
     value.parse().unwrap_or_else(|_| panic!("{name} is not a number: {value}"))
 }
 
-// ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
 #[apply(only_postgres)]
 #[tokio::test]
 async fn engines_agree_on_a_short_history() {
@@ -170,7 +169,6 @@ mod extended {
         );
     }
 
-    // ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
     #[apply(server_dialects)]
     #[tokio::test]
     async fn engines_agree_after_every_step() {

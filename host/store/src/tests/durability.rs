@@ -21,7 +21,7 @@ async fn wait_until_visible(fixture: &Fixture, events: u64) {
     }
 }
 
-// ADM-3
+/// A `202` is sent only after SQLite's log has been synced.
 #[tokio::test]
 async fn commit_is_not_acknowledged_before_sync() {
     let fixture = Fixture::new().await;
@@ -39,7 +39,6 @@ async fn commit_is_not_acknowledged_before_sync() {
     assert!(matches!(second.await, Ok(EnqueueOutcome::Stored { .. })));
 }
 
-// ADM-3
 #[tokio::test]
 async fn work_starts_before_sync_but_its_result_waits() {
     let fixture = Fixture::new().await;
@@ -61,7 +60,6 @@ async fn work_starts_before_sync_but_its_result_waits() {
     assert_eq!(finish.await, FinishOutcome::Applied);
 }
 
-// TL-2
 #[tokio::test]
 async fn feed_reads_wait_for_sync() {
     let fixture = Fixture::new().await;
@@ -93,7 +91,6 @@ async fn feed_reads_wait_for_sync() {
     finish.await;
 }
 
-// ADM-3
 #[tokio::test]
 async fn sync_failure_poisons_store_until_reopen() {
     let fixture = Fixture::new().await;
@@ -119,7 +116,6 @@ async fn sync_failure_poisons_store_until_reopen() {
     assert!(matches!(store.work().enqueue(new_webhook(&fixture, "d-3")).await, Ok(EnqueueOutcome::Stored { .. })));
 }
 
-// ADM-3
 #[tokio::test]
 async fn close_waits_for_pending_sync() {
     let fixture = Fixture::new().await;
@@ -134,7 +130,6 @@ async fn close_waits_for_pending_sync() {
     close.await;
 }
 
-// ADM-3
 #[tokio::test]
 async fn sync_that_fails_inside_sqlite_disables_writes_too() {
     let fixture = Fixture::new().await;
@@ -150,7 +145,6 @@ async fn sync_that_fails_inside_sqlite_disables_writes_too() {
     ));
 }
 
-// STP-10
 #[tokio::test]
 async fn finish_that_may_wait_shares_the_commit_of_the_next_that_may_not() {
     let fixture = Fixture::new().await;

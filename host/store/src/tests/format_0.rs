@@ -200,7 +200,6 @@ fn with_ids(sql: &str, engine: Engine) -> String {
     result
 }
 
-// COM-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn conversion_gives_the_schema_of_a_new_database_and_fills_it() {
@@ -212,7 +211,6 @@ async fn conversion_gives_the_schema_of_a_new_database_and_fills_it() {
     assert_eq!(database.migrate().await.unwrap().applied, []);
 }
 
-// MIG-1
 #[apply(local_servers)]
 #[tokio::test]
 async fn conversion_resumes_after_kill_at_every_statement() {
@@ -231,7 +229,6 @@ async fn conversion_resumes_after_kill_at_every_statement() {
 }
 
 /// A process that is killed while it writes to SQLite leaves a prefix of the WAL.
-// MIG-1
 #[tokio::test]
 async fn conversion_of_sqlite_survives_kill_after_every_page() {
     const FRAME_BYTES: usize = 4_096 + 24;

@@ -371,7 +371,6 @@ async fn assert_copies_settled(raw: &mut RawConnection) {
     assert_eq!(sum, (-6, -6 - 4 * 65));
 }
 
-// COM-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn store_gives_every_row_its_connection_when_it_opens() {
@@ -380,7 +379,6 @@ async fn store_gives_every_row_its_connection_when_it_opens() {
     assert_converted(&database).await;
 }
 
-// REW-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn restore_is_recorded_before_the_migration() {
@@ -394,7 +392,6 @@ async fn restore_is_recorded_before_the_migration() {
     assert_converted(&database).await;
 }
 
-// MIG-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn interrupted_conversion_is_reported_and_resumed() {
@@ -418,7 +415,6 @@ async fn interrupted_conversion_is_reported_and_resumed() {
     assert_converted(&database).await;
 }
 
-// MIG-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn hosts_convert_together() {
@@ -429,7 +425,6 @@ async fn hosts_convert_together() {
     assert_converted(&database).await;
 }
 
-// COM-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn account_of_format_0_can_be_adopted_again() {
@@ -445,7 +440,6 @@ async fn account_of_format_0_can_be_adopted_again() {
     assert_converted(&database).await;
 }
 
-// MIG-2
 #[apply(local_servers)]
 #[tokio::test]
 async fn migration_is_refused_while_a_host_is_running_and_then_keeps_it_out() {

@@ -123,7 +123,7 @@ async fn run_in_order<A, B>(
     join(first, second).await
 }
 
-// CLM-3: guards against a lost wakeup, where the enqueue sees a busy lane and the finish sees no waiter.
+/// Guards against a lost wakeup, where the enqueue sees a busy lane and the finish sees no waiter.
 #[apply(local_servers)]
 #[tokio::test]
 async fn enqueue_races_finish_on_same_lane() {
@@ -147,7 +147,7 @@ async fn enqueue_races_finish_on_same_lane() {
     }
 }
 
-// CLM-3: the successor waits in two lanes, and a different host advances each.
+/// The successor waits in two lanes, and a different host advances each.
 #[apply(local_servers)]
 #[tokio::test]
 async fn two_finishes_race_on_common_successor() {
@@ -165,7 +165,6 @@ async fn two_finishes_race_on_common_successor() {
     first.assert_counters_match().await;
 }
 
-// CLM-5
 #[apply(local_servers)]
 #[tokio::test]
 async fn finish_races_reclaim() {
@@ -202,7 +201,6 @@ async fn finish_races_reclaim() {
     }
 }
 
-// CLM-1
 #[apply(local_servers)]
 #[tokio::test]
 async fn claims_sharing_a_token_have_one_winner() {
@@ -223,7 +221,7 @@ async fn claims_sharing_a_token_have_one_winner() {
     first.assert_counters_match().await;
 }
 
-// CLM-1: a claim must not adopt rows that another claim leased with the same token.
+/// A claim must not adopt rows that another claim leased with the same token.
 #[apply(local_servers)]
 #[tokio::test]
 async fn claims_sharing_a_token_get_different_rows() {
@@ -240,7 +238,6 @@ async fn claims_sharing_a_token_get_different_rows() {
     first.assert_counters_match().await;
 }
 
-// CLM-3
 #[apply(local_servers)]
 #[tokio::test]
 async fn racing_enqueues_produce_one_head() {
@@ -273,7 +270,7 @@ async fn projection(fixture: &Fixture, id: WorkItemId) -> ProjectionStatus {
     fixture.store.queries().work_item(id).await.unwrap().unwrap().projection.unwrap()
 }
 
-// COA-3: guards against a lost wakeup, where the enqueue sees an active generation and the finish sees none queued.
+/// Guards against a lost wakeup, where the enqueue sees an active generation and the finish sees none queued.
 #[apply(local_servers)]
 #[tokio::test]
 async fn projection_enqueue_races_finish() {
@@ -311,8 +308,8 @@ async fn projection_enqueue_races_finish() {
     }
 }
 
-// COA-3: after a lock timeout, the enqueue retries behind the finish. By then the queued generation is active and
-// cannot be superseded.
+/// After a lock timeout, the enqueue retries behind the finish. By then the queued generation is active and cannot be
+/// superseded.
 #[apply(local_servers)]
 #[tokio::test]
 async fn timed_out_projection_enqueue_retries_after_finish() {
@@ -341,7 +338,8 @@ async fn timed_out_projection_enqueue_retries_after_finish() {
     first.assert_counters_match().await;
 }
 
-// MAT-7: webhooks read from one snapshot, although other transactions use READ COMMITTED.
+/// The enqueue transaction keeps the engine's default isolation level, and reads from one snapshot, although other
+/// transactions use `READ COMMITTED`.
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn webhooks_use_repeatable_read() {
@@ -357,8 +355,8 @@ async fn webhooks_use_repeatable_read() {
     assert_eq!((claimed.unwrap().len(), isolation.as_str()), (1, "READ COMMITTED"));
 }
 
-// COA-3: if the projection is idle, one becomes active and the other is queued. Otherwise the later one supersedes the
-// earlier.
+/// If the projection is idle, one becomes active and the other is queued. Otherwise the later one supersedes the
+/// earlier.
 #[apply(local_servers)]
 #[tokio::test]
 async fn projection_enqueues_race() {
@@ -389,7 +387,7 @@ async fn projection_enqueues_race() {
     }
 }
 
-// CLM-8, RPL-1: the dead head leaves its lanes once, and its replay takes its place unless it has been skipped.
+/// The dead head leaves its lanes once, and its replay takes its place unless it has been skipped.
 #[apply(local_servers)]
 #[tokio::test]
 async fn skip_races_replay_on_dead_head() {
@@ -414,7 +412,6 @@ async fn skip_races_replay_on_dead_head() {
     }
 }
 
-// CRD-6
 #[apply(local_servers)]
 #[tokio::test]
 async fn purge_keeps_a_rate_bucket_that_is_used_meanwhile() {
@@ -432,7 +429,6 @@ async fn purge_keeps_a_rate_bucket_that_is_used_meanwhile() {
     assert_eq!(RawConnection::open(&first).await.count("SELECT count(*) FROM rate_bucket WHERE debt > 0").await, 2);
 }
 
-// TL-7
 #[apply(local_servers)]
 #[tokio::test]
 async fn heartbeat_keeps_a_silent_host_that_returns_meanwhile() {
@@ -448,7 +444,6 @@ async fn heartbeat_keeps_a_silent_host_that_returns_meanwhile() {
     assert_eq!(RawConnection::open(&first).await.count("SELECT count(*) FROM host").await, 2);
 }
 
-// TL-7
 #[apply(local_servers)]
 #[tokio::test]
 async fn heartbeat_keeps_an_expired_withdrawal_that_is_renewed_meanwhile() {

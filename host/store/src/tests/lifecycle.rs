@@ -22,7 +22,6 @@ async fn open_error(directory: &TempDir) -> String {
     }
 }
 
-// ADM-3
 #[tokio::test]
 async fn sqlite_opens_with_wal_and_full_sync() {
     let directory = TempDir::new().unwrap();
@@ -44,7 +43,6 @@ async fn sqlite_transactions_are_serializable() {
     assert_eq!(uncommitted, 0, "SQLite's transactions are serializable unless this is set");
 }
 
-// ADM-3
 #[tokio::test]
 async fn acknowledged_writes_survive_crash() {
     let fixture = Fixture::new().await;
@@ -260,7 +258,6 @@ async fn inspection_leaves_foreign_database_unmodified() {
     assert_eq!(std::fs::read(database_path(&directory)).unwrap(), before);
 }
 
-// ADM-2
 #[tokio::test]
 async fn locked_database_is_unavailable_until_unlocked() {
     let fixture = Fixture::new().await;
@@ -290,7 +287,6 @@ async fn moved_database_is_unavailable_until_restored() {
     assert_eq!(fixture.claim(10).await.len(), 2);
 }
 
-// GST-6
 #[tokio::test]
 async fn generation_serves_while_active_or_referenced() {
     let fixture = Fixture::new().await;

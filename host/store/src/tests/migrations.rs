@@ -64,7 +64,6 @@ async fn schema_has_the_same_columns_as_on_sqlite() {
     assert!(different.is_empty(), "{different:?}");
 }
 
-// MIG-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn stores_open_together_on_empty_database() {
@@ -77,7 +76,7 @@ async fn stores_open_together_on_empty_database() {
     }
 }
 
-// MIG-1
+/// Each migration takes effect exactly once, wherever the migrating process is killed.
 #[apply(server_engines)]
 #[tokio::test]
 async fn migration_resumes_after_kill_at_every_request() {
@@ -96,7 +95,6 @@ async fn migration_resumes_after_kill_at_every_request() {
     }
 }
 
-// MIG-1
 #[apply(local_servers)]
 #[tokio::test]
 async fn real_schema_resumes_after_kill_at_every_statement() {
@@ -123,7 +121,6 @@ async fn upgrade(fixture: &Fixture, later: &[Migration]) -> Result<MigrationRepo
     result
 }
 
-// MIG-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn failed_migration_can_be_repeated() {
@@ -137,7 +134,6 @@ async fn failed_migration_can_be_repeated() {
     assert_eq!(raw.count("SELECT count(*) FROM t, missing").await, 1);
 }
 
-// MIG-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn migration_that_differs_from_the_recorded_one_is_refused() {
@@ -161,7 +157,6 @@ async fn migration_that_differs_from_the_recorded_one_is_refused() {
     assert_eq!(raw.count("SELECT count(*) FROM t").await, 1);
 }
 
-// MIG-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn schema_of_another_build_is_refused() {
@@ -177,7 +172,6 @@ async fn schema_of_another_build_is_refused() {
     assert!(error.to_string().contains(reason), "{error}");
 }
 
-// MIG-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn tables_without_a_history_are_refused() {
@@ -188,7 +182,8 @@ async fn tables_without_a_history_are_refused() {
     assert!(error.to_string().contains("`schema_migration` does not record"), "{error}");
 }
 
-// MIG-2
+/// A binary works with a schema that is newer than its own, unless a migration declares the binary incompatible. An
+/// incompatible binary does not start. If it is already running, it stops claiming and becomes unready.
 #[apply(all_engines)]
 #[tokio::test]
 async fn host_survives_expansion_and_notices_contraction() {

@@ -20,7 +20,6 @@ pub(super) async fn start_host(lease_clock: LeaseClock) -> Fixture {
     .await
 }
 
-// CLM-1
 #[apply(server_dialects)]
 #[tokio::test]
 async fn two_hosts_never_claim_same_row() {
@@ -45,7 +44,6 @@ async fn two_hosts_never_claim_same_row() {
     first.store.assert_counters_match().await;
 }
 
-// MAT-3, MAT-4, ADM-5
 #[apply(server_dialects)]
 #[tokio::test]
 async fn webhooks_are_deduplicated_across_hosts() {
@@ -69,7 +67,6 @@ async fn webhooks_are_deduplicated_across_hosts() {
     assert_eq!(stats.work_items[&WorkState::Ready], 7, "one head per lane");
 }
 
-// RPL-1
 #[apply(server_dialects)]
 #[tokio::test]
 async fn replays_from_two_hosts_create_one_child() {
@@ -93,7 +90,7 @@ async fn replays_from_two_hosts_create_one_child() {
     assert_eq!(first.store.queries().stats().await.unwrap().work_items[&WorkState::Done], 20);
 }
 
-// RET-5: the passes contend on events, messages and shared receipts while webhooks arrive.
+/// The passes contend on events, messages and shared receipts while webhooks arrive.
 #[apply(server_dialects)]
 #[tokio::test]
 async fn concurrent_retention_deletes_each_row_once() {
@@ -156,7 +153,7 @@ async fn concurrent_retention_deletes_each_row_once() {
     first.store.assert_counters_match().await;
 }
 
-// CLM-5: leases expire by the database clock.
+/// Leases expire by the database clock.
 #[apply(server_dialects)]
 #[tokio::test]
 async fn clock_skew_cannot_steal_lease() {
@@ -177,7 +174,6 @@ async fn clock_skew_cannot_steal_lease() {
     assert_eq!(slow.finish(&claimed[0], done(vec![])).await, FinishOutcome::Applied);
 }
 
-// RPL-4
 #[apply(server_engines)]
 #[tokio::test]
 async fn position_gives_source_order_across_hosts() {
@@ -219,7 +215,6 @@ async fn pagination_skips_ordinal_gaps() {
     }
 }
 
-// RDY-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn live_server_can_be_inspected() {
@@ -254,7 +249,6 @@ macro_rules! servers_but_pgbouncer {
     };
 }
 
-// RDY-1
 #[apply(servers_but_pgbouncer)]
 #[tokio::test]
 async fn revoked_privilege_is_a_capability_gap() {
@@ -284,7 +278,6 @@ async fn revoked_privilege_is_a_capability_gap() {
     execute(&drop_user);
 }
 
-// RDY-3, MAT-6
 #[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair_racing_resent_webhooks_creates_one_item_each() {
@@ -309,7 +302,6 @@ async fn repair_racing_resent_webhooks_creates_one_item_each() {
     assert_eq!((stats.work_items[&WorkState::Ready], stats.work_items[&WorkState::Blocked]), (5, 195));
 }
 
-// TL-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn only_shared_store_provides_database_time() {
@@ -327,7 +319,6 @@ async fn only_shared_store_provides_database_time() {
     assert!((before..=system.now()).contains(&time.now.shown), "{time:?}");
 }
 
-// SCH-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn row_that_became_claimable_since_the_last_poll_is_reported() {
@@ -344,7 +335,7 @@ async fn row_that_became_claimable_since_the_last_poll_is_reported() {
     assert!(host.queue_state(1).await.next_expiry().is_some_and(|at| polled_at < at && at < host.now()));
 }
 
-// CLM-3: each row can need two lane IDs, even when the reserved block is nearly exhausted.
+/// Each row can need two lane IDs, even when the reserved block is nearly exhausted.
 #[apply(server_engines)]
 #[tokio::test]
 async fn sequences_reserve_two_lane_ids_per_row() {
@@ -361,7 +352,6 @@ async fn sequences_reserve_two_lane_ids_per_row() {
     assert_eq!(lanes.len(), 16);
 }
 
-// TL-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn admission_checks_due_time_against_database_clock() {
@@ -376,7 +366,7 @@ async fn admission_checks_due_time_against_database_clock() {
     assert_eq!(admissions, [Admission::NotDue, Admission::Admitted { attempt: 1 }]);
 }
 
-// TL-3: OceanBase's `NOW()` is not exact to the millisecond.
+/// OceanBase's `NOW()` is not exact to the millisecond.
 #[apply(servers_but_oceanbase)]
 #[tokio::test]
 async fn relative_due_times_use_database_clock() {
@@ -467,7 +457,7 @@ async fn repair_rolls_back_and_retries_on_deadlock() {
     assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
 }
 
-// STA-1: the missing counter has no row that a repair could lock.
+/// The missing counter has no row that a repair could lock.
 #[apply(server_dialects)]
 #[tokio::test]
 async fn concurrent_repairs_correct_a_counter_once() {

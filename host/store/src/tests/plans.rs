@@ -34,7 +34,6 @@ async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
     steps
 }
 
-// CLM-9
 #[tokio::test]
 async fn queue_statements_use_indexes() {
     let statements: [(&str, &str, Expect); 12] = [
@@ -102,7 +101,6 @@ async fn queue_statements_use_indexes() {
     assert_plans(statements).await;
 }
 
-// CLM-9
 #[tokio::test]
 async fn handoff_projection_and_drain_use_indexes() {
     let statements: [(&str, &str, Expect); 7] = [
@@ -135,7 +133,6 @@ async fn handoff_projection_and_drain_use_indexes() {
     assert_plans(statements).await;
 }
 
-// CLM-9, CLM-10
 #[tokio::test]
 async fn tenant_reads_use_claim_index() {
     let search = expect![[r#"
@@ -147,7 +144,7 @@ async fn tenant_reads_use_claim_index() {
     assert_plans(statements).await;
 }
 
-// OBS-11
+/// The watchdog's cost per round does not grow with the backlog.
 #[tokio::test]
 async fn watchdog_reads_index_ranges() {
     assert_plans([
@@ -161,7 +158,6 @@ async fn watchdog_reads_index_ranges() {
     .await;
 }
 
-// STP-13
 #[tokio::test]
 async fn journal_statements_use_keys() {
     assert_plans([
@@ -203,7 +199,6 @@ async fn journal_statements_use_keys() {
     .await;
 }
 
-// SIG-2, CAN-3
 #[tokio::test]
 async fn signals_and_wind_downs_read_index_ranges() {
     assert_plans([
@@ -261,7 +256,6 @@ async fn signals_and_wind_downs_read_index_ranges() {
     .await;
 }
 
-// SLP-2
 #[tokio::test]
 async fn timers_read_index_ranges() {
     assert_plans([

@@ -24,7 +24,7 @@ async fn side_connection(fixture: &Fixture) -> SideConnection {
     SideConnection::open(fixture.store.read_pool.primary().unwrap()).await.unwrap()
 }
 
-// SQL-2: a cancellation cannot be aimed at `BEGIN`, but a syntax error leaves the session in the same state.
+/// A cancellation cannot be aimed at `BEGIN`, but a syntax error leaves the session in the same state.
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn no_write_follows_a_failed_begin() {
@@ -52,7 +52,6 @@ async fn no_write_follows_a_failed_begin() {
     assert_eq!(stored(), 1);
 }
 
-// SQL-2
 #[apply(only_postgres)]
 #[tokio::test]
 async fn statement_that_cannot_be_sent_stops_the_commit() {
@@ -82,7 +81,8 @@ async fn settings_apply_to_every_request_of_the_store_and_to_no_other_client() {
     }
 }
 
-// SQL-11
+/// On PostgreSQL, no key, header or body is part of a statement's text. With default settings, conflicts and lock
+/// timeouts write none of them to the server's log.
 #[apply(only_postgres)]
 #[tokio::test]
 async fn server_sees_no_values_in_statements_or_its_log() {
@@ -116,7 +116,8 @@ async fn server_sees_no_values_in_statements_or_its_log() {
     }
 }
 
-// SQL-12
+/// On PostgreSQL, a connection prepares each statement once, without an extra round trip. The host also works behind a
+/// pooler that does not track prepared statements.
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn statement_is_planned_once_for_all_batch_sizes() {
@@ -139,7 +140,6 @@ async fn statement_is_planned_once_for_all_batch_sizes() {
     assert_eq!(uses, if route == Route::BasicPooler { (0, 0, 0) } else { (1, 19, 0) });
 }
 
-// SQL-12
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn statements_survive_errors_and_are_bounded() {
@@ -172,7 +172,6 @@ async fn read_continues_after_its_statement_has_become_invalid() {
     assert_eq!(read().await.unwrap(), 0);
 }
 
-// SQL-12
 #[apply(only_postgres)]
 #[tokio::test]
 async fn outbox_of_one_shard_is_read_without_that_of_another() {
@@ -189,7 +188,6 @@ async fn outbox_of_one_shard_is_read_without_that_of_another() {
     assert!(raw.count(entries).await - before < 10);
 }
 
-// SQL-1
 #[apply(only_postgres)]
 #[tokio::test]
 async fn numerics_decode_exactly_or_not_at_all() {
@@ -219,7 +217,6 @@ async fn large_results_do_not_block_a_large_request() {
     }
 }
 
-// RDY-5
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn peer_cut_off_within_a_request_loses_its_locks() {
@@ -249,7 +246,8 @@ async fn peer_cut_off_within_a_request_loses_its_locks() {
     }
 }
 
-// SQL-13
+/// Hosts that connect directly to PostgreSQL wake each other when a shard has new messages or work is ready. They
+/// resume doing so after a lost connection.
 #[apply(only_postgres)]
 #[tokio::test]
 async fn commits_wake_other_hosts() {
@@ -278,7 +276,6 @@ async fn commits_wake_other_hosts() {
     .await;
 }
 
-// SQL-13
 #[apply(only_postgres)]
 #[tokio::test]
 async fn lone_host_sends_no_notifications() {
@@ -294,7 +291,8 @@ async fn lone_host_sends_no_notifications() {
     assert_eq!(observer.notification(std::future::pending()).await.unwrap().as_deref(), Some("last"));
 }
 
-// SQL-14
+/// If a session or a prepared transaction keeps PostgreSQL from removing old row versions, the report names it and the
+/// remedy.
 #[apply(only_postgres)]
 #[tokio::test]
 async fn holder_of_an_old_horizon_is_named() {

@@ -54,7 +54,7 @@ fn swap(n: u32, seen: i64) -> Query {
     query!(SWAP, name = format!("n-{n}"), seen)
 }
 
-// SQL-1
+/// A value never changes the meaning of a statement, whatever the server's quoting rules, and is read back unchanged.
 #[apply(all_engines)]
 #[tokio::test]
 async fn values_round_trip_under_any_quoting_rules() {
@@ -85,7 +85,6 @@ async fn values_round_trip_under_any_quoting_rules() {
     connection.rollback().await.unwrap();
 }
 
-// SQL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn similar_keys_stay_distinct() {
@@ -97,7 +96,6 @@ async fn similar_keys_stay_distinct() {
     assert_eq!(fixture.claim(100).await.len(), keys.len(), "each key has its own lane");
 }
 
-// SQL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn transaction_takes_one_request_to_read_and_one_to_write() {
@@ -124,7 +122,6 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     assert_eq!(raw.count("SELECT created_at FROM tenant WHERE name = 'n-0'").await, 3);
 }
 
-// SQL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn wrong_row_count_stops_the_commit() {
@@ -147,7 +144,6 @@ async fn wrong_row_count_stops_the_commit() {
     }
 }
 
-// SQL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn errors_do_not_quote_values() {
@@ -175,7 +171,7 @@ async fn read_is_repeated_if_its_connection_was_closed() {
     fixture.store.queries().stats().await.unwrap();
 }
 
-// SQL-2: error numbers from TiDB's reference, raised by a stand-in.
+/// Error numbers from TiDB's reference, raised by a stand-in.
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn tidb_errors_are_classified() {
@@ -215,7 +211,6 @@ async fn probe_enables_optional_locks() {
     assert_eq!(start().await.store.read_pool.engine(), expected);
 }
 
-// SQL-2
 #[apply(forebay_testkit::server_dialects)]
 #[tokio::test]
 async fn lock_wait_ends_in_a_conflict() {
@@ -234,7 +229,6 @@ async fn lock_wait_ends_in_a_conflict() {
     assert!(error.is_conflict(), "{error}");
 }
 
-// MAT-3
 #[apply(forebay_testkit::server_dialects)]
 #[tokio::test]
 async fn locking_read_after_a_plain_read_is_current() {
@@ -251,7 +245,6 @@ async fn locking_read_after_a_plain_read_is_current() {
     reader.rollback().await.unwrap();
 }
 
-// SQL-2
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn probe_rejects_tables_without_transactions() {
@@ -264,7 +257,7 @@ async fn probe_rejects_tables_without_transactions() {
     assert!(error.to_string().contains("use InnoDB"), "{error}");
 }
 
-// ADM-4: an oversized packet would close the connection and fail the whole group.
+/// An oversized packet would close the connection and fail the whole group.
 #[apply(only_mariadb)]
 #[tokio::test]
 async fn oversized_packet_is_rejected_before_sending() {
@@ -276,7 +269,7 @@ async fn oversized_packet_is_rejected_before_sending() {
     assert_eq!(raw.count("SELECT 1").await, 1, "the connection should still work");
 }
 
-// ADM-4: the body does not compress, and exceeds MariaDB's default packet limit and TiDB's row limit.
+/// The body does not compress, and exceeds MariaDB's default packet limit and TiDB's row limit.
 #[apply(server_engines)]
 #[tokio::test]
 async fn body_larger_than_a_packet_is_stored() {

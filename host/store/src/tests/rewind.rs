@@ -41,7 +41,6 @@ async fn assert_refuses_webhooks(fixture: &Fixture) {
     assert!(is_rewound(fixture));
 }
 
-// REW-1
 #[apply(server_dialects)]
 #[tokio::test]
 async fn one_lost_commit_of_another_connection_stops_all_writes() {
@@ -53,7 +52,7 @@ async fn one_lost_commit_of_another_connection_stops_all_writes() {
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM event").await, 1);
 }
 
-// REW-1: the block of ordinals is the only commit.
+/// The block of ordinals is the only commit.
 #[apply(server_engines)]
 #[tokio::test]
 async fn lost_block_of_ordinals_is_not_used() {
@@ -68,7 +67,6 @@ async fn lost_block_of_ordinals_is_not_used() {
     assert_refuses_webhooks(&fixture).await;
 }
 
-// REW-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn what_is_cached_of_another_host_is_witnessed() {
@@ -90,7 +88,6 @@ async fn what_is_cached_of_another_host_is_witnessed() {
     assert!(has_advanced());
 }
 
-// REW-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn unconfirmed_commit_is_not_a_rewind() {
@@ -108,7 +105,6 @@ async fn unconfirmed_commit_is_not_a_rewind() {
     assert_eq!(recorded_rewinds(&fixture).await, 0);
 }
 
-// REW-3, REW-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn each_rewind_is_recorded_once() {
@@ -126,7 +122,6 @@ async fn each_rewind_is_recorded_once() {
     }
 }
 
-// REW-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn state_of_a_forgotten_writer_is_discarded_without_an_event() {
@@ -145,7 +140,6 @@ async fn state_of_a_forgotten_writer_is_discarded_without_an_event() {
     assert_eq!(recorded_rewinds(&fixture).await, 0);
 }
 
-// REW-2
 #[apply(server_engines)]
 #[tokio::test]
 async fn restore_is_in_progress_until_the_last_table_is_replaced() {
@@ -183,7 +177,6 @@ fn assert_starts(since: Timestamp, margin: Duration, survived_at: Timestamp) {
     assert!((margin..margin + 5 * MARGIN).contains(&survived_at.since(since)), "{since} for {survived_at}");
 }
 
-// REW-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn interval_starts_before_the_last_surviving_commit_and_counts_its_runs() {
@@ -210,7 +203,8 @@ async fn interval_starts_before_the_last_surviving_commit_and_counts_its_runs() 
     assert_eq!(Vec::from_iter(active.iter().map(|run| run.listed.event_id)), [ended, unfinished]);
 }
 
-// REW-6, REW-8
+/// If a rewind loses the record of an earlier one, its record covers both intervals, provided that a host which knew
+/// the earlier record returns with its data directory.
 #[apply(all_engines)]
 #[tokio::test]
 async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_hold() {
@@ -245,7 +239,7 @@ async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_ho
     assert_starts(open.since, MARGIN, second);
 }
 
-// REW-6: the host started after the backup, and returns when another has long been writing to the restored database.
+/// The host started after the backup, and returns when another has long been writing to the restored database.
 #[apply(server_engines)]
 #[tokio::test]
 async fn commits_after_the_rewind_do_not_move_the_start() {
@@ -291,7 +285,7 @@ async fn claim_ids(fixture: &Fixture) -> Vec<WorkItemId> {
     fixture.claim(10).await.iter().map(|item| item.id).collect()
 }
 
-// REW-10
+/// The work that is unfinished when a rewind is recorded is held until an operator releases it.
 #[apply(all_engines)]
 #[tokio::test]
 async fn restored_work_is_neither_started_nor_expired_until_its_release() {
@@ -330,7 +324,6 @@ async fn restored_work_is_neither_started_nor_expired_until_its_release() {
     fixture.assert_counters_match().await;
 }
 
-// REW-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn rewind_that_brings_no_work_back_holds_nothing() {
@@ -342,7 +335,7 @@ async fn rewind_that_brings_no_work_back_holds_nothing() {
     assert!(rewinds.items.len() == 1 && !rewinds.holds_work() && !rewinds.tokens_suspended, "{rewinds:?}");
 }
 
-// REW-10: the other host has lost no commit, and does not poll.
+/// The other host has lost no commit, and does not poll.
 #[apply(server_engines)]
 #[tokio::test]
 async fn other_host_holds_the_restored_work_from_its_next_transaction_on() {
@@ -357,7 +350,6 @@ async fn other_host_holds_the_restored_work_from_its_next_transaction_on() {
     assert!(claim_ids(&other).await.is_empty() && !is_rewound(&other));
 }
 
-// REW-11
 #[tokio::test]
 async fn backup_that_is_opened_without_a_restore_counts_as_one_rewind() {
     let mut fixture = start().await;
@@ -376,7 +368,6 @@ async fn backup_that_is_opened_without_a_restore_counts_as_one_rewind() {
     }
 }
 
-// REW-7
 #[tokio::test]
 async fn restore_reports_from_the_time_of_the_backup_if_a_host_was_running() {
     let fixture = start().await;

@@ -32,7 +32,6 @@ fn attempt(webhook: Webhook) -> Attempt<EncodedWebhook> {
     Attempt::first(EncodedWebhook::new(webhook))
 }
 
-// STP-9, OWN-11
 #[apply(server_engines)]
 #[tokio::test]
 async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
@@ -65,7 +64,8 @@ async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
     assert_eq!(fixture.store.queries().stats().await.unwrap().work_items[&WorkState::Done], 102);
 }
 
-// CLM-12: on OceanBase, a claim may not find the rows behind those of an uncommitted claim.
+/// Concurrent claims do not wait for each other, and one that finds only locked rows does not consider the queue empty.
+/// On OceanBase, a claim may not find the rows behind those of an uncommitted claim.
 #[apply(servers_but_oceanbase)]
 #[tokio::test]
 async fn concurrent_claims_take_consecutive_rows() {
@@ -86,7 +86,6 @@ async fn concurrent_claims_take_consecutive_rows() {
     fixture.assert_counters_match().await;
 }
 
-// MAT-5
 #[apply(server_engines)]
 #[tokio::test]
 async fn busy_lane_defers_only_its_own_requests() {
@@ -124,7 +123,7 @@ async fn busy_lane_defers_only_its_own_requests() {
     fixture.assert_counters_match().await;
 }
 
-// MAT-3, MAT-4, MAT-5: on the MySQL family, the snapshot misses both winners.
+/// On the MySQL family, the snapshot misses both winners.
 #[apply(server_engines)]
 #[tokio::test]
 async fn lost_keys_do_not_roll_back_their_neighbours() {
@@ -145,7 +144,9 @@ async fn lost_keys_do_not_roll_back_their_neighbours() {
     fixture.assert_counters_match().await;
 }
 
-// MAT-3, MAT-5, MAT-6
+/// Acquiring a lock does not refresh a waiting transaction's snapshot. The store therefore resolves conflicts with a
+/// current, locking read of the winning row, and never trusts its first read. One conflicting row never rolls back the
+/// others. If one of 89 events already exists, the result is 89 Events, 89 WorkItems and no error.
 #[apply(server_engines)]
 #[tokio::test]
 async fn stale_snapshot_converges_after_concurrent_repair() {
@@ -168,7 +169,7 @@ async fn stale_snapshot_converges_after_concurrent_repair() {
     assert_eq!(waiter.count("SELECT count(*) FROM work_item").await, 89);
 }
 
-// MAT-2, GST-6
+/// A webhook that races with an activation is never stranded: its generation is served again.
 #[apply(server_engines)]
 #[tokio::test]
 async fn webhook_that_commits_after_an_activation_is_served() {
@@ -184,7 +185,7 @@ async fn webhook_that_commits_after_an_activation_is_served() {
     assert_eq!(fixture.drain().await.len(), 1);
 }
 
-// CLM-3: if a server loses the lane's lock, the write must still notice a concurrent change.
+/// If a server loses the lane's lock, the write must still notice a concurrent change.
 #[apply(server_engines)]
 #[tokio::test]
 async fn lane_write_fails_if_the_row_changed() {

@@ -13,7 +13,7 @@ async fn start_with_timeouts(timeouts: TransactionTimeouts) -> Fixture {
     .await
 }
 
-// CLM-6, WRK-2: simulates a host that hangs while holding lane locks.
+/// Simulates a host that hangs while holding lane locks.
 #[apply(server_engines)]
 #[tokio::test]
 async fn locked_lanes_do_not_block_lease_renewal() {
@@ -54,7 +54,7 @@ async fn locked_lanes_do_not_block_lease_renewal() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-3: simulates a host that disappears in the middle of a transaction.
+/// Simulates a host that disappears in the middle of a transaction.
 #[apply(server_dialects)]
 #[tokio::test]
 async fn server_aborts_idle_transaction() {
@@ -75,7 +75,7 @@ async fn server_aborts_idle_transaction() {
     drop(idle_connection);
 }
 
-// ADM-3, TL-7: calls time out within the lease duration, and an unacknowledged commit is reported as unknown.
+/// Calls time out within the lease duration, and an unacknowledged commit is reported as unknown.
 #[apply(server_engines)]
 #[tokio::test]
 async fn unresponsive_server_times_out_and_recovers() {
@@ -124,7 +124,7 @@ async fn unresponsive_server_times_out_and_recovers() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-3: an item that stays in its lane reads the lane row without locking it.
+/// An item that stays in its lane reads the lane row without locking it.
 #[apply(server_engines)]
 #[tokio::test]
 async fn release_does_not_wait_for_lane_lock() {
@@ -146,7 +146,6 @@ async fn release_does_not_wait_for_lane_lock() {
     assert_eq!(fixture.claim(1).await.len(), 1);
 }
 
-// RDY-5
 #[apply(local_servers)]
 #[tokio::test]
 async fn peer_frozen_while_receiving_a_response_loses_its_locks() {
@@ -166,7 +165,6 @@ async fn peer_frozen_while_receiving_a_response_loses_its_locks() {
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
 }
 
-// RDY-5, CLM-5
 #[apply(server_engines)]
 #[tokio::test]
 async fn work_of_peer_frozen_in_a_finish_is_taken_over() {

@@ -13,7 +13,6 @@ use crate::commit::monitor::wakeups::Wakeup;
 use crate::commit::writer::durability::Completion;
 use crate::queue::survey::ChangedWork;
 
-// WRK-4
 #[tokio::test]
 async fn commit_of_any_host_wakes_the_pollers() {
     let fixture = Fixture::new().await;
@@ -79,7 +78,6 @@ async fn wind_down_that_is_not_due_yet_wakes_the_pollers() {
     fixture.store.assert_wakes_pollers(fixture.store.runs().wind_down(START)).await;
 }
 
-// SCH-3
 #[tokio::test]
 async fn unconfirmed_commit_wakes_the_schedulers() {
     let fixture = Fixture::new().await;
@@ -115,7 +113,6 @@ async fn survey_wakes_those_who_wait_for_the_next() {
     assert!(Arc::ptr_eq(&next.finish(), &taken));
 }
 
-// ANS-2
 #[tokio::test]
 async fn end_of_a_run_wakes_its_caller() {
     let fixture = Fixture::new().await;
@@ -160,7 +157,6 @@ async fn new_primary_wakes_the_connections_to_the_former() {
     assert!(notification.finish().is_err());
 }
 
-// SQL-15
 #[apply(only_postgres)]
 #[tokio::test]
 async fn failed_connection_wakes_the_silent_ones() {

@@ -90,7 +90,7 @@ impl Cluster {
     }
 }
 
-// APP-10, APP-12, APP-13, APP-14
+/// Each pack that the tenant uses gets one run of its flow, however many hosts try to start it.
 #[tokio::test]
 async fn hosts_start_each_flow_once_and_cancel_it_if_it_never_ends() {
     let cluster = Cluster::disconnecting().await;
@@ -121,7 +121,6 @@ async fn hosts_start_each_flow_once_and_cancel_it_if_it_never_ends() {
     assert_eq!(cluster.statuses(&runs).await.len(), 2, "a host that is late should only store duplicates");
 }
 
-// APP-12
 #[tokio::test]
 async fn host_that_a_forced_removal_overtakes_cancels_its_runs() {
     let cluster = Cluster::disconnecting().await;
@@ -134,7 +133,7 @@ async fn host_that_a_forced_removal_overtakes_cancels_its_runs() {
     assert!(cluster.fixture.store.leases().claim(request).await.unwrap().is_empty());
 }
 
-// APP-12, APP-13
+/// The time limit for connecting does not run while the tenant is suspended or disabled.
 #[tokio::test]
 async fn outage_or_suspension_does_not_end_connecting() {
     let cluster = Cluster::disconnecting().await;

@@ -15,7 +15,7 @@ fn pool(harness: &Harness, slots: u32) -> Pool {
     Pool::start(ClaimOptions::default(), harness.deps(ExecuteOptions { slots, ..ExecuteOptions::default() }))
 }
 
-// SCH-3
+/// Queue contents never create, stop or rebuild a scheduler.
 #[tokio::test]
 async fn blocked_and_delayed_rows_do_not_trigger_rebuild() {
     let harness = Harness::new().await;
@@ -34,7 +34,6 @@ async fn blocked_and_delayed_rows_do_not_trigger_rebuild() {
     pool.drain(Duration::ZERO).await;
 }
 
-// SCH-3
 #[tokio::test]
 async fn dead_scheduler_is_rebuilt() {
     let harness = Harness::new().await;
@@ -55,7 +54,6 @@ async fn dead_scheduler_is_rebuilt() {
     pool.drain(Duration::from_secs(10)).await;
 }
 
-// SCH-3
 #[tokio::test]
 async fn scheduler_is_rebuilt_only_when_config_changes() {
     let harness = Harness::new().await;
@@ -82,7 +80,6 @@ async fn scheduler_is_rebuilt_only_when_config_changes() {
     pool.drain(Duration::from_secs(10)).await;
 }
 
-// RDY-2
 #[tokio::test]
 async fn pool_survives_failed_probe_and_resumes() {
     let harness = Harness::new().await;
@@ -99,7 +96,7 @@ async fn pool_survives_failed_probe_and_resumes() {
     pool.drain(Duration::from_secs(10)).await;
 }
 
-// SCH-5
+/// If an executor panics in host or guest code, its rows are finalized or released, and only its slot restarts.
 #[tokio::test]
 async fn flow_panic_does_not_affect_scheduler_or_other_items() {
     let harness = Harness::new().await;

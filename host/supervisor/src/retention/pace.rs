@@ -106,7 +106,7 @@ mod tests {
         (pace.limit, (share * 100.0).round())
     }
 
-    // RET-5
+    /// Deletion is paced by its backlog, and yields to intake.
     #[test]
     fn pages_follow_the_latency_and_pauses_the_backlog() {
         let distant = Duration::from_millis(40);

@@ -58,7 +58,7 @@ async fn tick_until(supervisor: &Supervisor, description: &str, condition: impl 
     panic!("timed out waiting for {description}: {:?}", supervisor.findings());
 }
 
-// RDY-1: schema check.
+/// Schema check.
 #[tokio::test]
 async fn schema_gap_stops_pool_until_fixed() {
     let harness = Harness::new().await;
@@ -78,7 +78,7 @@ async fn schema_gap_stops_pool_until_fixed() {
     supervisor.drain().await;
 }
 
-// RDY-1, RDY-3: the coverage check is per pack.
+/// The coverage check is per pack.
 #[tokio::test]
 async fn coverage_gap_stops_only_affected_pool_until_fixed() {
     let harness = Harness::new().await;
@@ -106,7 +106,8 @@ async fn coverage_gap_stops_only_affected_pool_until_fixed() {
     supervisor.drain().await;
 }
 
-// RDY-2
+/// A probe of the preconditions that fails, for example by a timeout or a lost connection, leaves a running pool
+/// running and is retried.
 #[tokio::test]
 async fn unavailable_store_does_not_stop_pools() {
     let harness = Harness::new().await;
@@ -126,7 +127,8 @@ async fn unavailable_store_does_not_stop_pools() {
     supervisor.drain().await;
 }
 
-// RDY-1
+/// An executor pool starts only after the host has confirmed the claim schema, its database privileges and the coverage
+/// of the pack's Events.
 #[tokio::test]
 async fn nothing_is_claimed_before_checks_pass() {
     let harness = Harness::new().await;
@@ -161,7 +163,6 @@ async fn incomplete_coverage_scan_wakes_the_patrol() {
     assert!(matches!(patrol.finish(), Wakeup::Requested));
 }
 
-// RDY-1, RDY-3, OWN-10
 #[tokio::test]
 async fn legacy_mode_stops_the_pool_but_keeps_the_host_ready() {
     let harness = Harness::new().await;
@@ -192,7 +193,6 @@ impl WorkItemClaims for CustomClaims {
     }
 }
 
-// RDY-1, OWN-9
 #[tokio::test]
 async fn service_that_ignores_work_types_stops_the_pool() {
     let harness = Harness::new().await;

@@ -15,7 +15,6 @@ async fn host_with_events() -> TestHost {
     host
 }
 
-// GST-5, GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn identical_generation_has_no_differences_or_side_effects() {
     let host = host_with_events().await;
@@ -37,7 +36,6 @@ async fn identical_generation_has_no_differences_or_side_effects() {
     host.supervisor.drain().await;
 }
 
-// GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn differences_include_both_outcomes() {
     let host = host_with_events().await;
@@ -56,7 +54,6 @@ async fn differences_include_both_outcomes() {
     host.supervisor.drain().await;
 }
 
-// GST-5
 #[tokio::test(flavor = "multi_thread")]
 async fn unreadable_recording_fails_the_preview() {
     let host = host_with_events().await;

@@ -40,7 +40,6 @@ fn events(events: u64) -> DeletedRows {
     DeletedRows { events, runs: events, messages: 0, journals: 0 }
 }
 
-// RET-1, RET-5
 #[tokio::test]
 async fn pass_deletes_all_pages_then_idles() {
     let fixture = Fixture::new().await;
@@ -70,7 +69,6 @@ async fn pass_deletes_all_pages_then_idles() {
     fixture.store.assert_counters_match().await;
 }
 
-// RET-5
 #[tokio::test]
 async fn backlog_is_a_finding_until_it_is_gone() {
     let fixture = Fixture::new().await;
@@ -86,7 +84,6 @@ async fn backlog_is_a_finding_until_it_is_gone() {
     assert_eq!(retention_task.finding(), None);
 }
 
-// REW-8
 #[tokio::test]
 async fn hold_pauses_deletion() {
     let fixture = Fixture::new().await;
@@ -103,7 +100,7 @@ async fn hold_pauses_deletion() {
     assert_eq!(run_pass(&retention_task).await.removed, events(3));
 }
 
-// RET-5: a wrong system date must not cause deletions.
+/// A wrong system date must not cause deletions.
 #[tokio::test]
 async fn clock_jump_pauses_deletion() {
     let fixture = Fixture::new().await;
@@ -127,7 +124,6 @@ async fn clock_jump_pauses_deletion() {
     assert_eq!(fixture.store.queries().stats().await.unwrap().work_items.values().sum::<u64>(), 3);
 }
 
-// RET-5
 #[tokio::test]
 async fn store_failure_is_retried() {
     let fixture = Fixture::new().await;

@@ -128,7 +128,8 @@ fn active_and_previous(switch: &Activation) -> (Option<u32>, Option<u32>) {
     (switch.active.map(|number| number.0), switch.previous.map(|number| number.0))
 }
 
-// GST-6
+/// Generations are installed and activated while the host is serving. A generation that nothing refers to retires, and
+/// its memory is freed.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollouts_keep_serving_and_unload_old_generations() {
     let host = TestHost::start(Fixture::new().await).await;
@@ -151,7 +152,7 @@ async fn rollouts_keep_serving_and_unload_old_generations() {
     host.supervisor.drain().await;
 }
 
-// GST-6
+/// A rollback is an activation. It never chooses a generation that has been rolled back.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_activates_earlier_generation() {
     let host = TestHost::start(Fixture::new().await).await;
@@ -172,7 +173,6 @@ async fn rollback_activates_earlier_generation() {
     host.supervisor.drain().await;
 }
 
-// GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_pack_is_rejected_and_old_generation_serves() {
     let host = TestHost::start(Fixture::new().await).await;
@@ -218,7 +218,6 @@ async fn invalid_pack_is_rejected_and_old_generation_serves() {
     host.supervisor.drain().await;
 }
 
-// GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn activation_rejects_route_conflict() {
     let host = TestHost::start(Fixture::new().await).await;
@@ -237,7 +236,6 @@ async fn activation_rejects_route_conflict() {
     host.supervisor.drain().await;
 }
 
-// GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_activates_new_file_but_preserves_rollback() {
     let parse = |number| PackFile::parse(&version(number)).unwrap();
@@ -258,7 +256,6 @@ async fn startup_activates_new_file_but_preserves_rollback() {
     host.supervisor.drain().await;
 }
 
-// GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_requires_target_with_same_routes() {
     let host = TestHost::start(Fixture::new().await).await;
@@ -294,7 +291,6 @@ async fn drain_requires_target_with_same_routes() {
     host.supervisor.drain().await;
 }
 
-// GST-6, MAT-2
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn activation_propagates_to_all_hosts() {
@@ -323,7 +319,6 @@ async fn activation_propagates_to_all_hosts() {
     second.supervisor.drain().await;
 }
 
-// GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_file_that_fails_to_load_is_a_warning_until_replaced() {
     let host = TestHost::start_with(Fixture::new().await, vec![PackFile::parse(&version(1)).unwrap()]).await;

@@ -21,7 +21,6 @@ fn counts(verification: &Verification) -> [u64; 3] {
     [verification.same, verification.differing, verification.unknown]
 }
 
-// GST-5
 #[tokio::test(flavor = "multi_thread")]
 async fn completed_runs_reproduce_on_original_generation() {
     let host = start_host().await;
@@ -45,7 +44,6 @@ async fn completed_runs_reproduce_on_original_generation() {
     host.supervisor.drain().await;
 }
 
-// GST-5
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_work_item_is_not_comparable() {
     let host = start_host().await;

@@ -41,7 +41,6 @@ async fn new_work_wakes_the_reconciler() {
     assert!(reconciler.is_woken());
 }
 
-// SCH-3
 #[tokio::test]
 async fn loaded_generation_wakes_its_pool() {
     let harness = Harness::new().await;

@@ -182,7 +182,6 @@ mod tests {
 
     use super::*;
 
-    // APP-5
     #[test]
     fn expands_variables_and_pointers() {
         let claims = BASE64URL_NOPAD.encode(br#"{"sub":"u1","https://a.example/org":{"id":7}}"#);
@@ -216,7 +215,7 @@ mod tests {
         }
     }
 
-    // APP-7
+    /// No value of a link's variable can move a request out of the domain that the app names.
     #[test]
     fn variables_cannot_leave_the_domain() {
         for url in ["https://{a}.example.com/t", "https://{a}-x.{b}.example.com:8443", "http://127.0.0.1:1/{a}?b={a}"] {

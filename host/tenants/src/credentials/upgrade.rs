@@ -79,7 +79,6 @@ mod tests {
         document
     }
 
-    // APP-25, APP-32
     #[test]
     fn copy_of_a_preset_gets_its_account() {
         let sandbox = json!({"token_url": "https://test.salesforce.com/services/oauth2/token"});
@@ -94,7 +93,6 @@ mod tests {
         }
     }
 
-    // APP-25
     #[test]
     fn other_apps_keep_their_account_or_their_renewals() {
         let own = upgraded("google", &json!({"account": "{/id_token/email}"}));

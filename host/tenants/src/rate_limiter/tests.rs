@@ -74,7 +74,7 @@ impl Cluster {
 const ACME: [Caller; 2] = [(0, "acme", Traffic::Messages), (1, "acme", Traffic::Reads)];
 const UMBRELLA: Caller = (1, "umbrella", Traffic::Messages);
 
-// CRD-6
+/// A rate limit applies across all hosts.
 #[tokio::test]
 async fn no_period_has_more_requests_than_the_limit() {
     for (limit, requests, seconds) in
@@ -92,7 +92,6 @@ async fn no_period_has_more_requests_than_the_limit() {
     }
 }
 
-// CRD-6
 #[tokio::test]
 async fn both_limits_hold_together_and_callers_take_turns() {
     let mut cluster = Cluster::new("2/s", "3/s").await;
@@ -104,7 +103,6 @@ async fn both_limits_hold_together_and_callers_take_turns() {
     assert!(counts.iter().all(|count| *count >= 5), "{counts:?}");
 }
 
-// CRD-6
 #[tokio::test]
 async fn callers_that_come_back_late_do_not_send_together() {
     let mut cluster = Cluster::new("", "1/m").await;
@@ -115,7 +113,6 @@ async fn callers_that_come_back_late_do_not_send_together() {
     assert_eq!((cluster.peak(60 * SECOND, |_| true), cluster.sent.len()), (1, 3));
 }
 
-// CRD-6
 #[tokio::test]
 async fn caller_that_is_always_slow_still_sends() {
     let mut cluster = Cluster::new("10/s", "").await;
@@ -128,7 +125,7 @@ async fn caller_that_is_always_slow_still_sends() {
     assert!(cluster.peak(SECOND, |_| true) <= 10);
 }
 
-// CRD-6
+/// All the rate limits of a host together cause a bounded rate of store requests, whatever the traffic.
 #[tokio::test]
 async fn reserved_blocks_are_spent_without_the_store() {
     let mut cluster = Cluster::new("1000/s", "").await;
@@ -149,7 +146,6 @@ const CONNECTIONS: [Caller; 4] = [
     (0, "acme@4", Traffic::Messages),
 ];
 
-// APP-30
 #[tokio::test]
 async fn each_connection_has_the_limit_of_its_tenant() {
     let mut cluster = Cluster::new("1/m", "").await;
@@ -157,7 +153,6 @@ async fn each_connection_has_the_limit_of_its_tenant() {
     assert_eq!(CONNECTIONS.map(|caller| cluster.count(caller)), [1; 4]);
 }
 
-// APP-30
 #[tokio::test]
 async fn connections_take_turns_within_one_share_of_the_total_limit() {
     let mut cluster = Cluster::new("", "4/s").await;

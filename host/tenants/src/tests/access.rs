@@ -53,7 +53,6 @@ impl Cluster {
     }
 }
 
-// APP-24, APP-30
 #[tokio::test]
 async fn each_connection_has_its_own_grant_url_and_fingerprint() {
     let cluster = Cluster::with_two_connections().await;
@@ -73,7 +72,7 @@ async fn each_connection_has_its_own_grant_url_and_fingerprint() {
     assert_eq!(host.bind(&tenant(), destination, &mut cluster.stamp_of(2)), Ok(ConnectionNumber(2)));
 }
 
-// APP-24, APP-30
+/// Work waits after a disconnect. Once the connection is replaced, it fails as `account_changed`.
 #[tokio::test]
 async fn work_waits_for_its_connection_until_that_is_replaced() {
     let mut cluster = Cluster::with_two_connections().await;
@@ -92,7 +91,6 @@ async fn work_waits_for_its_connection_until_that_is_replaced() {
     assert_eq!((refusal.has_credential(), refusal.check_account(&old)), (false, Err(AccountError::Changed)));
 }
 
-// APP-24
 #[tokio::test]
 async fn leftover_of_a_disconnect_is_refused_ahead_of_the_rate_limit() {
     let mut cluster = Cluster::with_two_connections().await;

@@ -53,7 +53,6 @@ fn key(tenant: &str) -> ResourceKey {
     ResourceKey::new(forebay_store::CREDENTIAL_KIND, tenant.parse().ok().as_ref(), "api")
 }
 
-// COM-2
 #[tokio::test]
 async fn documents_are_converted_once_by_hosts_that_have_the_key() {
     let cluster = Cluster::of_format_1().await;

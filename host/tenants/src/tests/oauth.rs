@@ -15,7 +15,6 @@ fn client_credentials(endpoint: &Sink) -> Value {
     with(oauth(endpoint), json!({"authorize_url": null, "refresh_token": null, "client_secret": "s"}))
 }
 
-// CRD-11
 #[tokio::test]
 async fn repeated_token_is_never_sent_dead_nor_fetched_in_a_loop() {
     const TICK: Duration = Duration::from_millis(250);
@@ -54,7 +53,6 @@ async fn repeated_token_is_never_sent_dead_nor_fetched_in_a_loop() {
     }
 }
 
-// CRD-11
 #[tokio::test]
 async fn expired_tokens_back_off_and_keep_their_refresh_tokens() {
     let cluster = Cluster::new().await;
@@ -69,7 +67,6 @@ async fn expired_tokens_back_off_and_keep_their_refresh_tokens() {
     assert_eq!(spent_tokens(&mut endpoint), ["r0", "r1", "r2", "r3"]);
 }
 
-// CRD-12
 #[tokio::test]
 async fn refresh_token_is_kept_without_a_usable_access_token() {
     let oversized = format!("access_token={}&refresh_token=r1", "a".repeat(20_000));
@@ -90,7 +87,6 @@ async fn refresh_token_is_kept_without_a_usable_access_token() {
     }
 }
 
-// CRD-12
 #[tokio::test]
 async fn no_passing_failure_ends_a_grant() {
     for (failure, state) in [
@@ -112,7 +108,8 @@ async fn no_passing_failure_ends_a_grant() {
     }
 }
 
-// CRD-5, CRD-12
+/// If the provider calls a grant revoked, the grant needs authorization. The host still probes it, at growing
+/// intervals.
 #[tokio::test]
 async fn revoked_grant_is_probed_rarely_and_stays_reported() {
     let cluster = Cluster::new().await;
@@ -130,7 +127,6 @@ async fn revoked_grant_is_probed_rarely_and_stays_reported() {
     assert_eq!((endpoint.received.len(), cluster.state("acme")), (8, CredentialState::NeedsAuthorization));
 }
 
-// CRD-5, CRD-12
 #[tokio::test]
 async fn grant_that_is_always_refused_needs_authorization_but_a_client_does_not() {
     let endpoint = Sink::start(|_| reply(400, r#"{"error":400}"#)).await;
@@ -149,7 +145,6 @@ async fn grant_that_is_always_refused_needs_authorization_but_a_client_does_not(
     }
 }
 
-// CRD-12
 #[tokio::test]
 async fn token_endpoint_is_left_alone_for_as_long_as_it_asks() {
     let cluster = Cluster::new().await;
@@ -162,7 +157,6 @@ async fn token_endpoint_is_left_alone_for_as_long_as_it_asks() {
     assert_eq!(cluster.header_after(SECOND).await, "Bearer a1");
 }
 
-// CRD-13
 #[tokio::test]
 async fn token_is_sent_in_any_header() {
     let (cluster, endpoint) = (Cluster::new().await, Sink::start(|_| reply(200, "access_token=a1")).await);
@@ -177,7 +171,7 @@ async fn token_is_sent_in_any_header() {
     }
 }
 
-// CRD-1, CRD-3, CRD-13
+/// An access token in the query is protected like a parameter of the base URL.
 #[tokio::test]
 async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
     const ENCODED: &str = "a-long%7Csecret-token";
@@ -235,7 +229,6 @@ fn is_masked(host: &Tenants, destination: &Destination, secret: &str) -> bool {
     access.mask(secret.to_owned().into()) == "*".repeat(secret.len())
 }
 
-// CRD-1
 #[tokio::test]
 async fn secrets_that_only_the_token_endpoint_gets_are_masked() {
     let cluster = Cluster::new().await;
@@ -252,7 +245,6 @@ async fn secrets_that_only_the_token_endpoint_gets_are_masked() {
     }
 }
 
-// CRD-1
 #[tokio::test]
 async fn forced_refreshes_leave_no_valid_token_unmasked_on_any_host() {
     let cluster = Cluster::new().await;
@@ -285,7 +277,6 @@ async fn forced_refreshes_leave_no_valid_token_unmasked_on_any_host() {
     assert_eq!(masked(&cluster.hosts[1]), [latest + 1]);
 }
 
-// CRD-1
 #[tokio::test]
 async fn replaced_keys_are_masked_for_a_day() {
     let cluster = Cluster::new().await;
@@ -302,7 +293,6 @@ async fn replaced_keys_are_masked_for_a_day() {
     assert_eq!(masked(), [false, false, true]);
 }
 
-// CRD-1
 #[tokio::test]
 async fn earlier_grant_and_client_secret_of_a_connection_are_masked() {
     let cluster = Cluster::new().await;
@@ -324,7 +314,7 @@ async fn earlier_grant_and_client_secret_of_a_connection_are_masked() {
     }
 }
 
-// CRD-18
+/// A change that moves an OAuth2 client to another server cannot leave behind an endpoint that would get its tokens.
 #[tokio::test]
 async fn patch_cannot_move_only_some_endpoints_of_a_server() {
     let cluster = Cluster::new().await;
@@ -346,7 +336,6 @@ async fn patch_cannot_move_only_some_endpoints_of_a_server() {
     patch(json!({"token_url": "https://third.example/token", "revoke_url": null})).await.unwrap();
 }
 
-// CRD-23
 #[tokio::test]
 async fn fingerprint_changes_with_a_new_grant_but_not_with_a_refresh() {
     let cluster = Cluster::new().await;
@@ -365,7 +354,6 @@ async fn fingerprint_changes_with_a_new_grant_but_not_with_a_refresh() {
     assert_ne!(next(), sent);
 }
 
-// CRD-24
 #[tokio::test]
 async fn failing_token_endpoint_is_tried_within_a_tenth_of_its_outage() {
     let cluster = Cluster::new().await;
@@ -384,7 +372,6 @@ async fn failing_token_endpoint_is_tried_within_a_tenth_of_its_outage() {
     }
 }
 
-// CRD-24
 #[tokio::test]
 async fn hanging_token_request_is_repeated_unless_its_grant_may_rotate() {
     for (first, is_repeated) in [
@@ -412,7 +399,6 @@ async fn hanging_token_request_is_repeated_unless_its_grant_may_rotate() {
     }
 }
 
-// CRD-23
 #[tokio::test]
 async fn new_secret_of_an_app_ends_the_backoff_of_its_connections() {
     let cluster = Cluster::new().await;
@@ -428,7 +414,6 @@ async fn new_secret_of_an_app_ends_the_backoff_of_its_connections() {
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
 }
 
-// CRD-5
 #[tokio::test]
 async fn rotated_token_outlasts_a_failing_database_during_a_shutdown() {
     let (cluster, mut endpoint, latch) = slow_refresh().await;
@@ -450,7 +435,7 @@ async fn rotated_token_outlasts_a_failing_database_during_a_shutdown() {
     assert_eq!(spent_tokens(&mut endpoint), ["r1"]);
 }
 
-// CRD-11
+/// A grant that no request uses is refreshed before the expiry that the provider has stated for its refresh token.
 #[tokio::test]
 async fn unused_grant_is_refreshed_halfway_through_its_stated_lifetime() {
     for (stated, due_s) in [
@@ -476,7 +461,6 @@ async fn unused_grant_is_refreshed_halfway_through_its_stated_lifetime() {
     }
 }
 
-// CRD-11
 #[tokio::test]
 async fn grant_that_expires_between_two_scans_is_refreshed() {
     let cluster = Cluster::new().await;

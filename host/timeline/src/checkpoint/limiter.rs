@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
 
-    // WRK-3
+    /// Checkpoints have their own allowance of object store operations.
     #[tokio::test]
     async fn uploads_do_not_block_restores() {
         let limiter = Arc::new(RequestLimiter::new());

@@ -96,7 +96,6 @@ mod tests {
         }
     }
 
-    // TL-2
     #[test]
     fn round_trips_and_rejects_foreign_manifests() {
         let original = manifest("000012.sst");
@@ -107,7 +106,6 @@ mod tests {
         assert_eq!(Manifest::decode(newer.as_bytes(), "ours"), None);
     }
 
-    // TL-2
     #[test]
     fn rejects_unsafe_file_names() {
         for name in ["", "..", "../CURRENT", "a/b", ".hidden", "/etc/passwd", "a\\b", "ä"] {

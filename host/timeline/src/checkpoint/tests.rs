@@ -149,7 +149,6 @@ fn count_values(index: &Index) -> u64 {
     count
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoints_are_complete_and_incremental() {
     let dir = TempDir::new().unwrap();
@@ -172,7 +171,6 @@ async fn checkpoints_are_complete_and_incremental() {
     }
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_or_missing_object_is_rejected() {
     let harness = Harness::new().await;
@@ -202,7 +200,6 @@ async fn corrupt_or_missing_object_is_rejected() {
     harness.fetch(&row).await.unwrap();
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_or_outdated_manifest_is_rejected() {
     let harness = Harness::new().await;
@@ -236,7 +233,6 @@ async fn foreign_or_outdated_manifest_is_rejected() {
     assert_eq!(other.list(SHARD).await.unwrap().len(), 0);
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn cleanup_keeps_only_retained_checkpoints() {
     let mut harness = Harness::new().await;
@@ -256,7 +252,6 @@ async fn cleanup_keeps_only_retained_checkpoints() {
     assert_eq!(harness.paths().await, referenced.into_iter().collect::<Vec<_>>());
 }
 
-// TL-7
 #[tokio::test(flavor = "multi_thread")]
 async fn fenced_owner_cannot_record_or_delete_checkpoints() {
     let mut old = Harness::new().await;
@@ -299,7 +294,6 @@ async fn fenced_owner_cannot_record_or_delete_checkpoints() {
     assert!(!old.paths().await.contains(&orphan));
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_checkpoint_leaves_no_row_or_snapshot() {
     let harness = Harness::new().await;
@@ -314,7 +308,6 @@ async fn cancelled_checkpoint_leaves_no_row_or_snapshot() {
     harness.create(1).await;
 }
 
-// TL-1
 #[tokio::test(flavor = "multi_thread")]
 async fn invalidating_checkpoints_requires_current_lease() {
     let harness = Harness::new().await;
@@ -375,7 +368,6 @@ async fn check_upload_and_cleanup(endpoint: String) {
     assert_eq!(harness.fetch(&rows[0]).await, Err(CheckpointRejection::Missing));
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_auth_failure_does_not_leak_secret() {
     let location = S3Location {
@@ -394,7 +386,6 @@ async fn s3_auth_failure_does_not_leak_secret() {
     assert_eq!(harness.rows().await, []);
 }
 
-// TL-2
 #[tokio::test]
 async fn cleanup_deletes_interrupted_uploads_except_those_of_successors() {
     let dir = TempDir::new().unwrap();
@@ -415,7 +406,6 @@ async fn cleanup_deletes_interrupted_uploads_except_those_of_successors() {
     harness.open(&created.row).await.unwrap();
 }
 
-// TL-2
 #[tokio::test]
 async fn cleanup_deletes_objects_of_removed_shards() {
     let harness = Harness::new().await;
@@ -430,7 +420,6 @@ async fn cleanup_deletes_objects_of_removed_shards() {
 mod extended {
     use super::*;
 
-    // TL-2
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs s3"]
     async fn moto_multipart_upload_and_cleanup() {
@@ -442,7 +431,6 @@ mod extended {
 mod slow {
     use super::*;
 
-    // TL-2
     #[tokio::test(flavor = "multi_thread")]
     async fn s3_multipart_upload_and_cleanup() {
         check_upload_and_cleanup(endpoint().await).await;

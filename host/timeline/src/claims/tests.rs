@@ -223,7 +223,6 @@ fn harness_with_claim() -> Harness {
     harness
 }
 
-// TL-4
 #[test]
 fn settlement_removes_or_requeues_message() {
     for (result, pending) in
@@ -240,7 +239,6 @@ fn settlement_removes_or_requeues_message() {
     }
 }
 
-// TL-5
 #[test]
 fn cancel_before_settlement_wins() {
     for result in [PUBLISHED, retry_at(NOW), ClaimResult::NotAdmitted, ClaimResult::Stale] {
@@ -251,7 +249,6 @@ fn cancel_before_settlement_wins() {
     }
 }
 
-// TL-5
 #[test]
 fn reschedule_before_settlement_wins() {
     for result in [retry_at(NOW), ClaimResult::NotAdmitted, ClaimResult::Recalled, ClaimResult::Stale] {
@@ -265,7 +262,6 @@ fn reschedule_before_settlement_wins() {
     }
 }
 
-// TL-5
 #[test]
 fn reschedule_after_settlement_is_applied() {
     let mut harness = harness_with_claim();
@@ -275,7 +271,6 @@ fn reschedule_after_settlement_is_applied() {
     assert_eq!(harness.claim(), [(MessageId::from_bytes([1; 16]), 2)]);
 }
 
-// TL-6
 #[test]
 fn operator_retry_creates_separate_claim() {
     for result in [ClaimResult::Unrecorded, ClaimResult::Stale, retry_at(NOW)] {
@@ -301,7 +296,6 @@ fn operator_retry_creates_separate_claim() {
     harness.assert_empty();
 }
 
-// TL-2
 #[test]
 fn replayed_feed_row_is_ignored() {
     let mut harness = harness_with_claim();
@@ -313,7 +307,6 @@ fn replayed_feed_row_is_ignored() {
     assert_eq!(harness.pending(), 1, "the older row should be ignored");
 }
 
-// TL-6
 #[test]
 fn unresolved_claim_follows_store_state() {
     let cases = [
@@ -340,7 +333,6 @@ fn unresolved_claim_follows_store_state() {
     }
 }
 
-// TL-6
 #[test]
 fn claims_are_inherited_unless_superseded() {
     let mut harness = harness_with_claim();
@@ -355,7 +347,6 @@ fn claims_are_inherited_unless_superseded() {
     assert_eq!(harness.pending(), 1);
 }
 
-// TL-3
 #[test]
 fn too_late_settlement_leaves_message_to_expire() {
     let mut harness = Harness::new();
@@ -376,7 +367,6 @@ fn too_late_settlement_leaves_message_to_expire() {
     harness.assert_empty();
 }
 
-// TL-2
 #[test]
 fn terminal_row_for_unknown_lane_keeps_index_valid() {
     let mut harness = Harness::with_destinations([destination("sink"), destination("other")], CLAIMS_MAX);
@@ -394,7 +384,6 @@ fn terminal_row_for_unknown_lane_keeps_index_valid() {
     assert_eq!(index.lanes().iter().map(|lane| lane.pending()).collect::<Vec<_>>(), [1]);
 }
 
-// WRK-1
 #[test]
 fn claim_limit_is_enforced() {
     let mut harness = Harness::new();
@@ -412,7 +401,6 @@ fn claim_limit_is_enforced() {
     assert_eq!(harness.claims.unresolved(), OVERDRAFT_MAX);
 }
 
-// TL-3
 #[test]
 fn expiring_head_does_not_block_lane() {
     let mut harness = Harness::new();
@@ -427,7 +415,6 @@ fn expiring_head_does_not_block_lane() {
     assert_eq!(harness.index.expiring(NOW, 10).unwrap().items, []);
 }
 
-// TL-6
 #[test]
 fn unresolved_claims_are_polled_round_robin() {
     let mut harness = Harness::new();
@@ -442,7 +429,6 @@ fn unresolved_claims_are_polled_round_robin() {
     assert_eq!(polled, [1, 1, 2, 2, 3, 3], "each claim should be polled equally often");
 }
 
-// TL-6
 #[test]
 fn adopted_admission_is_resolved_like_a_claim() {
     let mut harness = Harness::new();
@@ -464,7 +450,6 @@ fn adopted_admission_is_resolved_like_a_claim() {
     harness.assert_empty();
 }
 
-// LAN-4
 #[test]
 fn resolved_head_is_not_overtaken_before_the_feed_delivers_it() {
     let ordering = forebay_core::model::destination_lane::Ordering::Exact;
@@ -487,7 +472,6 @@ fn resolved_head_is_not_overtaken_before_the_feed_delivers_it() {
     assert_eq!(harness.claim(), [(resolved.id, 2)]);
 }
 
-// TL-6
 #[test]
 fn command_that_arrives_during_an_attempt_does_not_drop_its_retry() {
     let mut harness = harness_with_claim();
@@ -496,7 +480,6 @@ fn command_that_arrives_during_an_attempt_does_not_drop_its_retry() {
     assert_eq!(harness.pending(), 1);
 }
 
-// TL-13
 #[test]
 fn attempt_that_only_the_feed_shows_is_resolved_like_a_claim() {
     for ordering in [Ordering::None, Ordering::Exact] {

@@ -23,7 +23,7 @@ fn stable() -> (Arc<ManualClock>, TrustedClock) {
     (clock, trusted)
 }
 
-// TL-3
+/// The timeline treats the current time as an interval `[earliest, latest]` of bounded width.
 #[test]
 fn interval_is_narrow_and_contains_true_time() {
     let (clock, mut trusted) = stable();
@@ -35,7 +35,7 @@ fn interval_is_narrow_and_contains_true_time() {
     }
 }
 
-// TL-3
+/// After a small change of the clock, or while it cannot be read precisely enough, publishing stops until it is stable.
 #[test]
 fn jump_gates_clock_until_stable() {
     for offset_ms in [-3_600_000, -50, 50, 3_600_000] {
@@ -51,7 +51,6 @@ fn jump_gates_clock_until_stable() {
     }
 }
 
-// TL-3
 #[test]
 fn accumulated_small_steps_gate_clock() {
     for offset_ms in [-4, 4] {
@@ -75,7 +74,6 @@ fn accumulated_small_steps_gate_clock() {
     }
 }
 
-// TL-3
 #[test]
 fn normal_slew_is_tolerated() {
     let (clock, mut trusted) = stable();
@@ -88,7 +86,6 @@ fn normal_slew_is_tolerated() {
     }
 }
 
-// TL-3
 #[test]
 fn backward_jump_between_samples_gates_clock() {
     let (clock, mut trusted) = stable();
@@ -96,7 +93,6 @@ fn backward_jump_between_samples_gates_clock() {
     assert!(matches!(trusted.read(), Err(ClockUntrusted::Stabilizing { .. })));
 }
 
-// TL-3
 #[test]
 fn forward_jump_between_samples_is_ignored() {
     let (clock, mut trusted) = stable();
@@ -107,7 +103,6 @@ fn forward_jump_between_samples_is_ignored() {
     assert!(interval.earliest <= before + SAMPLE_INTERVAL / 2);
 }
 
-// TL-3
 #[test]
 fn brief_forward_jumps_are_never_trusted() {
     let seed = SysRng.try_next_u64().unwrap();
@@ -138,7 +133,6 @@ fn brief_forward_jumps_are_never_trusted() {
     }
 }
 
-// TL-3
 #[test]
 fn wide_interval_gates_clock() {
     let clock = Arc::new(ManualClock::at(START));
@@ -152,7 +146,6 @@ fn wide_interval_gates_clock() {
     assert_eq!(trusted.read(), Err(ClockUntrusted::Uncertain), "the limit is below the 1 ms resolution");
 }
 
-// TL-3
 #[test]
 fn stale_sample_gates_clock() {
     let (clock, trusted) = stable();
@@ -208,7 +201,6 @@ impl DatabaseClock {
     }
 }
 
-// TL-3
 #[test]
 fn database_round_trip_determines_uncertainty() {
     let mut database = DatabaseClock::stable();
@@ -221,7 +213,6 @@ fn database_round_trip_determines_uncertainty() {
     }
 }
 
-// TL-3
 #[test]
 fn database_clock_jump_gates_clock() {
     for offset_ms in [-3_600_000, -150, 150, 3_600_000] {
@@ -240,7 +231,6 @@ fn database_clock_jump_gates_clock() {
     }
 }
 
-// TL-3
 #[test]
 fn slow_database_sample_is_ignored() {
     let mut database = DatabaseClock::stable();
@@ -257,7 +247,6 @@ fn slow_database_sample_is_ignored() {
     assert!(database.read().is_ok(), "no stabilization is needed without a jump");
 }
 
-// TL-3
 #[test]
 fn always_slow_database_is_never_trusted() {
     let mut database = DatabaseClock::new();
@@ -267,7 +256,6 @@ fn always_slow_database_is_never_trusted() {
     }
 }
 
-// TL-3
 #[test]
 fn unreachable_database_gates_clock() {
     let mut database = DatabaseClock::stable();
@@ -277,7 +265,6 @@ fn unreachable_database_gates_clock() {
     assert_eq!(database.read(), Err(ClockUntrusted::Uncertain));
 }
 
-// TL-3
 #[test]
 fn estimate_extrapolates_from_last_trusted_sample() {
     const HOUR: Duration = Duration::from_secs(3_600);

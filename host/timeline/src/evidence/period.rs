@@ -244,7 +244,6 @@ mod tests {
         described
     }
 
-    // DRR-5, DRR-9
     #[test]
     fn tenant_beyond_the_envelope_does_not_hide_the_breach_of_a_neighbour() {
         let served = [("crowded", 900, service(9_000)), ("quiet", 1, service(4_000)), ("quick", 1, service(1))];
@@ -255,7 +254,6 @@ mod tests {
         assert_eq!(windows(&served, &TenantDirectory::default()), expected);
     }
 
-    // DRR-3, DRR-9
     #[test]
     fn latency_weights_and_sizes_can_put_a_tenant_beyond_the_envelope() {
         let excesses = |service, directory: &TenantDirectory| windows(&[("acme", 25, service)], directory).remove(0).2;

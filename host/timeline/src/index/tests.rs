@@ -107,7 +107,6 @@ fn ready(index: &Index) -> Vec<(Timestamp, LaneNumber)> {
     index.ready((Timestamp::from_millis(0), LaneNumber(0)), Timestamp::MAX, 100).items
 }
 
-// TL-1
 #[test]
 fn writes_per_message_are_independent_of_backlog() {
     let dir = scratch_directory();
@@ -135,7 +134,6 @@ fn writes_per_message_are_independent_of_backlog() {
     }
 }
 
-// TL-1
 #[test]
 fn memory_scales_with_lanes_not_messages() {
     let dir = scratch_directory();
@@ -151,7 +149,6 @@ fn memory_scales_with_lanes_not_messages() {
     assert_eq!(count_keys(&index, ColumnFamily::Meta), 2);
 }
 
-// TL-1
 #[test]
 fn queue_is_sorted_by_eligibility_and_survives_reopen() {
     let dir = scratch_directory();
@@ -171,7 +168,6 @@ fn queue_is_sorted_by_eligibility_and_survives_reopen() {
     assert_eq!((index.lanes()[0].pending(), index.lanes()[0].eligible_from()), (3, Some(entry(lane, 2).eligible_at)));
 }
 
-// TL-1
 #[test]
 fn nonempty_lane_is_in_ready_set_exactly_once() {
     let dir = scratch_directory();
@@ -190,7 +186,6 @@ fn nonempty_lane_is_in_ready_set_exactly_once() {
     assert_eq!(count_keys(&index, ColumnFamily::Id), 0);
 }
 
-// TL-1
 #[test]
 fn expiry_scan_is_bounded_and_reports_more() {
     let dir = scratch_directory();
@@ -221,7 +216,6 @@ fn empty_batch_writes_nothing() {
     batch.commit().unwrap();
 }
 
-// TL-2
 #[test]
 fn empty_lanes_keep_their_numbers_after_reopen() {
     let dir = scratch_directory();
@@ -238,7 +232,6 @@ fn empty_lanes_keep_their_numbers_after_reopen() {
     assert_eq!(queued_seqs(&index, numbers[2]), [1]);
 }
 
-// TL-2
 #[test]
 fn corrupt_values_are_detected() {
     type KeyFn = fn(LaneNumber) -> Vec<u8>;
@@ -279,7 +272,6 @@ fn corrupt_values_are_detected() {
     }
 }
 
-// TL-2, TL-7
 #[test]
 fn open_rejects_incompatible_index() {
     let dir = scratch_directory();
@@ -336,7 +328,6 @@ fn record_deletions(path: &Path) -> Vec<String> {
     names
 }
 
-// TL-2
 #[cfg(target_os = "linux")]
 #[test]
 fn partly_deleted_index_counts_as_missing() {
@@ -365,7 +356,6 @@ fn partly_deleted_index_counts_as_missing() {
     assert_eq!(reasons, vec![Some(RebuildReason::Missing); names.len()], "{names:?}");
 }
 
-// TL-2
 #[test]
 fn clean_marker_is_valid_only_for_next_epoch() {
     let dir = scratch_directory();
@@ -384,7 +374,6 @@ fn clean_marker_is_valid_only_for_next_epoch() {
     assert!(!reopen(&dir, 4, 0).unwrap().is_clean(), "the last owner wrote no marker");
 }
 
-// TL-2
 #[test]
 fn clean_marker_write_is_atomic() {
     for (phase, is_marked) in [(WritePhase::Before, false), (WritePhase::After, true)] {
@@ -401,7 +390,6 @@ fn clean_marker_write_is_atomic() {
     }
 }
 
-// LAN-1
 #[test]
 fn vacant_lane_is_reused_within_its_destination() {
     let dir = scratch_directory();
@@ -441,7 +429,6 @@ fn vacant_lane_is_reused_within_its_destination() {
     assert_eq!((queued_seqs(&index, busy), queued_seqs(&index, reused)), (vec![7], vec![8]));
 }
 
-// TL-1
 #[test]
 fn cached_head_matches_model() {
     compare_head_with_model(2);
@@ -516,7 +503,6 @@ fn compare_head_with_model(seeds: u64) {
 mod extended {
     use super::*;
 
-    // TL-1
     #[test]
     fn cached_head_matches_model_with_more_seeds() {
         compare_head_with_model(8);

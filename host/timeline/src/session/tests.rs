@@ -216,7 +216,6 @@ async fn permit_of_another_shard_wakes_the_session() {
     assert_eq!(session.claimed, 1);
 }
 
-// TL-7
 #[tokio::test]
 async fn end_of_an_inherited_attempt_wakes_its_lane() {
     let host = IdleShard::new().await;
@@ -254,7 +253,6 @@ async fn first_renewal_and_the_clock_wake_a_recovering_session() {
     trust.finish().unwrap();
 }
 
-// STP-16
 #[tokio::test]
 async fn rank_that_is_restored_for_a_direct_claim_wakes_the_claimer() {
     let host = IdleShard::new().await;

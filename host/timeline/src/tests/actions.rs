@@ -26,7 +26,6 @@ impl Harness {
     }
 }
 
-// TL-3, TL-4, TL-5
 #[tokio::test(flavor = "multi_thread")]
 async fn action_is_handed_off_when_due_unless_paused() {
     let mut harness = Harness::new().await;
@@ -55,7 +54,7 @@ async fn action_is_handed_off_when_due_unless_paused() {
     host.stop().await;
 }
 
-// TL-6: an action is never uncertain, regardless of destination policies.
+/// An action is never uncertain, regardless of destination policies.
 #[tokio::test(flavor = "multi_thread")]
 async fn action_is_handed_off_once_after_owner_crash() {
     let harness = Harness::new().await;

@@ -17,7 +17,6 @@ impl Harness {
     }
 }
 
-// OBS-4, LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_message_reports_block_reason() {
     let mut harness = Harness::new().await;

@@ -37,7 +37,7 @@ pub(super) fn descriptor_floor(factor: u64) -> ResourceFloors {
     ResourceFloors { descriptors: descriptors.free.saturating_mul(factor), ..ResourceFloors::default() }
 }
 
-// WRK-3, WRK-2, TL-11
+/// An exhausted resource that stops claims is named in a finding.
 #[tokio::test(flavor = "multi_thread")]
 async fn descriptor_exhaustion_suspends_only_delivery() {
     let mut harness = Harness::new().await;
@@ -75,7 +75,6 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
     host.stop().await;
 }
 
-// WRK-3
 #[tokio::test(flavor = "multi_thread")]
 async fn low_descriptors_reduce_concurrency_to_a_quarter() {
     let mut harness = Harness::new().await;
@@ -94,7 +93,6 @@ async fn low_descriptors_reduce_concurrency_to_a_quarter() {
     host.stop().await;
 }
 
-// WRK-3, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn unresolved_attempts_stop_claims_at_half_the_limit() {
     let harness = Harness::new().await;
@@ -130,13 +128,12 @@ async fn unresolved_attempts_stop_claims_at_half_the_limit() {
     host.stop().await;
 }
 
-// WRK-3, OBS-1
 #[tokio::test]
 async fn open_connections_are_counted() {
     let harness = Harness::new().await;
     let host = harness.start().await;
     let load = host.publisher.load();
-    // The limit includes idle connections: those of three shared destinations, and the whole pool of tenants (SHR-5).
+    // The limit includes idle connections: those of three shared destinations, and the whole pool of tenants.
     assert_eq!((load.channels, load.channels_max), (0, 1_024 + 3 * 64 + 256));
     harness.emit((0..3).map(|_| harness.message("hold", harness.now())).collect()).await;
     harness.receiver.wait_for_hanging(3).await;

@@ -51,7 +51,6 @@ async fn assert_all_delivered(harness: &mut Harness, host: &TestHost, mut ids: V
     harness.barrier().await;
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_from_checkpoint_reads_only_later_rows() {
     let mut harness = Harness::new().await;
@@ -75,7 +74,6 @@ async fn restore_from_checkpoint_reads_only_later_rows() {
     host.stop().await;
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn terminal_rows_keep_index_and_checkpoint_reusable() {
     let mut harness = Harness::new().await;
@@ -107,7 +105,6 @@ async fn terminal_rows_keep_index_and_checkpoint_reusable() {
     host.stop().await;
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn rebuilds_from_sql_without_index_or_checkpoint() {
     let mut harness = Harness::new().await;
@@ -137,7 +134,6 @@ fn list_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_checkpoint_falls_back_to_sql() {
     let mut harness = Harness::new().await;
@@ -214,7 +210,6 @@ async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
     harness.store.shards().release(lease).await.unwrap();
 }
 
-// TL-2, TL-4, LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoint_is_reconciled_with_later_outcomes() {
     let mut harness = Harness::new().await;
@@ -258,7 +253,6 @@ async fn assert_scenario_completes(harness: &mut Harness, host: &TestHost, scena
     assert_eq!(harness.entry(scenario.published).await.attempt, 1, "published message should not be resent");
 }
 
-// TL-2, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpointed_claim_is_resolved_from_store() {
     let mut harness = Harness::new().await;
@@ -322,7 +316,6 @@ async fn crash_while_restoring(batches: usize, phase: WritePhase) -> bool {
     crashed
 }
 
-// WRK-1
 #[tokio::test(flavor = "multi_thread")]
 async fn periodic_checkpoints_skip_unchanged_index() {
     let mut harness = Harness::new().await;
@@ -373,7 +366,6 @@ async fn acquire_and_crash(harness: &Harness) {
     harness.clock.advance(2 * LEASE);
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn skipped_epochs_do_not_force_a_rebuild() {
     let mut harness = Harness::new().await;
@@ -398,7 +390,6 @@ async fn emit_unindexed(harness: &Harness, count: usize) -> Vec<MessageId> {
     harness.emit((0..count).map(|_| harness.message("ok", due_at)).collect()).await
 }
 
-// TL-2, TL-4, LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_local_index_is_reused_and_reconciled() {
     let mut harness = Harness::new().await;
@@ -421,7 +412,6 @@ async fn stale_local_index_is_reused_and_reconciled() {
     host.stop().await;
 }
 
-// TL-2, LAN-2
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_lanes_are_not_reconciled_until_opened() {
     let mut harness = Harness::new().await;
@@ -455,7 +445,6 @@ async fn paused_lanes_are_not_reconciled_until_opened() {
     host.stop().await;
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn suspect_checkpoint_is_not_restored_if_it_cannot_be_discarded() {
     let mut harness = Harness::new().await;
@@ -474,7 +463,6 @@ async fn suspect_checkpoint_is_not_restored_if_it_cannot_be_discarded() {
     host.stop().await;
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn start_deletes_temporary_copies_and_indexes_of_removed_shards() {
     let harness = Harness::new().await;
@@ -497,7 +485,6 @@ async fn start_deletes_temporary_copies_and_indexes_of_removed_shards() {
 mod slow {
     use super::*;
 
-    // TL-2, TL-6
     #[tokio::test(flavor = "multi_thread")]
     async fn crash_at_any_restore_batch_loses_nothing() {
         for phase in [WritePhase::Before, WritePhase::After] {
@@ -510,7 +497,6 @@ mod slow {
         }
     }
 
-    // TL-1, TL-2
     #[tokio::test(flavor = "multi_thread")]
     async fn index_file_corruption_causes_no_loss_or_early_send() {
         let mut harness = Harness::new().await;

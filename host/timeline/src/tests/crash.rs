@@ -83,7 +83,7 @@ async fn run_with_crash(batches: usize, phase: WritePhase) -> bool {
 mod slow {
     use super::*;
 
-    // TL-2, TL-5: the publisher survives the crash, so every attempt has an outcome. See `recovery` for those without one.
+    /// The publisher survives the crash, so every attempt has an outcome. See `recovery` for those without one.
     #[tokio::test(flavor = "multi_thread")]
     async fn crash_at_any_batch_causes_no_loss_or_duplicate() {
         for phase in [WritePhase::Before, WritePhase::After] {

@@ -46,7 +46,6 @@ impl TestHost {
     }
 }
 
-// LAN-6, LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_wait_while_destination_is_undefined() {
     let mut harness = Harness::new().await;
@@ -75,7 +74,7 @@ async fn messages_wait_while_destination_is_undefined() {
     host.stop().await;
 }
 
-// LAN-6
+/// A change applies to the next claim and attempt, and messages in flight remain accounted for.
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_can_change_with_messages_in_flight() {
     let mut harness = Harness::new().await;
@@ -104,7 +103,6 @@ async fn limits_can_change_with_messages_in_flight() {
     host.stop().await;
 }
 
-// LAN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_uses_updated_url() {
     let harness = Harness::new().await;
@@ -123,7 +121,6 @@ async fn retry_uses_updated_url() {
     host.stop().await;
 }
 
-// LAN-6, LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_is_sent_in_order_once_destination_is_defined() {
     let mut harness = Harness::new().await;
@@ -163,7 +160,6 @@ async fn backlog_is_sent_in_order_once_destination_is_defined() {
     host.stop().await;
 }
 
-// LAN-1, LAN-7
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_share_the_in_flight_limit_by_default() {
     let mut harness = Harness::new().await;
@@ -180,7 +176,6 @@ async fn keys_share_the_in_flight_limit_by_default() {
     host.stop().await;
 }
 
-// LAN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_destination_and_index_survive_restart() {
     let mut harness = Harness::new().await;
@@ -198,7 +193,6 @@ async fn stored_destination_and_index_survive_restart() {
     host.stop().await;
 }
 
-// LAN-2, LAN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn change_of_ordering_does_not_wait_for_a_hanging_destination() {
     let mut harness = Harness::new().await;
@@ -223,7 +217,6 @@ async fn change_of_ordering_does_not_wait_for_a_hanging_destination() {
     host.stop().await;
 }
 
-// LAN-6, TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn unrelated_ordering_change_does_not_force_a_rebuild() {
     let mut harness = Harness::new().await;
@@ -264,7 +257,7 @@ async fn unrelated_ordering_change_does_not_force_a_rebuild() {
     host.stop().await;
 }
 
-// LAN-6, TL-7
+/// Destinations can be created, changed and removed at runtime, for every host on the database.
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn destination_changes_reach_every_host() {

@@ -8,7 +8,6 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-// TL-1, TL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn message_is_not_published_before_due() {
     let mut harness = Harness::new().await;
@@ -23,7 +22,6 @@ async fn message_is_not_published_before_due() {
     host.stop().await;
 }
 
-// TL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn forward_clock_jump_publishes_nothing_early() {
     let mut harness = Harness::new().await;
@@ -45,7 +43,6 @@ async fn forward_clock_jump_publishes_nothing_early() {
     host.stop().await;
 }
 
-// TL-5
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_and_reschedule_apply_before_due_time() {
     let mut harness = Harness::new().await;
@@ -64,7 +61,7 @@ async fn cancel_and_reschedule_apply_before_due_time() {
     host.stop().await;
 }
 
-// TL-5
+/// A cancellation or reschedule that is acknowledged before Publish Admission is never overtaken by the publish.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_cancel_always_prevents_delivery() {
     const MESSAGES: usize = 300;
@@ -121,7 +118,6 @@ async fn acknowledged_cancel_always_prevents_delivery() {
     host.stop().await;
 }
 
-// TL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn undeliverable_message_expires() {
     let mut harness = Harness::new().await;

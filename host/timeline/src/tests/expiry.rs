@@ -8,7 +8,6 @@ use forebay_core::model::message::Resolution;
 use super::checkpoints::{SHARD, create_checkpoint, index_path, view};
 use super::*;
 
-// TL-2, TL-6, LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn uncertain_head_blocks_lane_past_expiry_in_stale_index() {
     let mut harness = Harness::new().await;

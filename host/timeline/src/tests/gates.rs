@@ -39,7 +39,6 @@ impl Harness {
     }
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_backlog_survives_restart_and_drains_on_resume() {
     let mut harness = Harness::new().await;
@@ -59,7 +58,6 @@ async fn paused_backlog_survives_restart_and_drains_on_resume() {
     host.stop().await;
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_gate_blocks_only_its_tenant() {
     let mut harness = Harness::new().await;
@@ -81,7 +79,6 @@ async fn closed_gate_blocks_only_its_tenant() {
     host.stop().await;
 }
 
-// LAN-3, TL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn message_expires_in_paused_lane() {
     let mut harness = Harness::new().await;
@@ -100,7 +97,6 @@ async fn message_expires_in_paused_lane() {
     host.stop().await;
 }
 
-// LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn ordered_lane_keeps_order_across_failures_and_restart() {
     const MESSAGES_PER_KEY: usize = 20;
@@ -134,7 +130,6 @@ async fn ordered_lane_keeps_order_across_failures_and_restart() {
     host.stop().await;
 }
 
-// LAN-4, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn uncertain_head_blocks_lane_until_resolved() {
     let mut harness = Harness::new().await;
@@ -168,7 +163,6 @@ async fn uncertain_head_blocks_lane_until_resolved() {
     host.stop().await;
 }
 
-// LAN-4, TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn rebuild_keeps_order_when_head_is_last_in_feed() {
     // Enough rows between the two messages to exceed the feed's read-ahead.
@@ -198,7 +192,6 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
     host.stop().await;
 }
 
-// TL-5, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
     let mut harness = Harness::new().await;
@@ -233,7 +226,6 @@ async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
     host.stop().await;
 }
 
-// LAN-3, TL-5
 #[tokio::test(flavor = "multi_thread")]
 async fn redriven_message_is_sent_in_new_generation() {
     let mut harness = Harness::new().await;

@@ -15,7 +15,7 @@ impl Harness {
     }
 }
 
-// TL-7, LAN-1
+/// A shard's new owner counts inherited attempts against the order and the configured limits of their lanes.
 #[tokio::test(flavor = "multi_thread")]
 async fn inherited_attempts_hold_back_only_their_own_lanes() {
     let mut harness = Harness::new().await;
@@ -48,7 +48,6 @@ async fn inherited_attempts_hold_back_only_their_own_lanes() {
     host.stop().await;
 }
 
-// STP-17
 #[tokio::test(flavor = "multi_thread")]
 async fn pause_of_a_destination_outlasts_the_session() {
     let mut harness = Harness::new().await;

@@ -2,7 +2,6 @@
 
 use super::*;
 
-// LAN-1, TL-4
 #[tokio::test(flavor = "multi_thread")]
 async fn lane_limit_queues_messages_without_consuming_attempts() {
     let mut harness = Harness::new().await;
@@ -25,7 +24,6 @@ async fn lane_limit_queues_messages_without_consuming_attempts() {
     host.stop().await;
 }
 
-// LAN-2
 #[tokio::test(flavor = "multi_thread")]
 async fn tarpit_does_not_block_other_destinations() {
     const LANES: usize = 20;
@@ -51,7 +49,6 @@ async fn tarpit_does_not_block_other_destinations() {
     host.stop().await;
 }
 
-// LAN-2
 #[tokio::test(flavor = "multi_thread")]
 async fn tarpit_with_many_keys_gets_three_quarters_of_the_claims() {
     const CLAIMED_MAX: usize = 64;
@@ -73,7 +70,8 @@ async fn tarpit_with_many_keys_gets_three_quarters_of_the_claims() {
     host.stop().await;
 }
 
-// LAN-3
+/// Each destination has a circuit, which goes from closed to open, then to half-open with bounded probes, and then
+/// ramps up again. A systemic failure opens the circuit without consuming the attempts of waiting messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn circuit_opens_and_recovers_without_loss() {
     const MESSAGES: usize = 200;
@@ -108,7 +106,6 @@ async fn circuit_opens_and_recovers_without_loss() {
     host.stop().await;
 }
 
-// LAN-1
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_after_throttles_the_whole_lane() {
     let mut harness = Harness::new().await;
@@ -125,7 +122,6 @@ async fn retry_after_throttles_the_whole_lane() {
     host.stop().await;
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_wait_until_destination_is_configured() {
     let mut harness = Harness::new().await;

@@ -48,7 +48,6 @@ impl Harness {
     }
 }
 
-// LAN-5
 #[tokio::test(flavor = "multi_thread")]
 async fn two_seconds_of_404_cost_no_message() {
     let mut harness = Harness::new().await;
@@ -64,7 +63,6 @@ async fn two_seconds_of_404_cost_no_message() {
     host.stop().await;
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_of_poison_messages_leave_the_circuit_closed() {
     let mut harness = Harness::new().await;
@@ -80,7 +78,7 @@ async fn retries_of_poison_messages_leave_the_circuit_closed() {
     host.stop().await;
 }
 
-// LAN-3, LAN-5
+/// No response changes a gate.
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_resumes_by_itself_after_410() {
     let mut harness = Harness::new().await;
@@ -94,7 +92,7 @@ async fn delivery_resumes_by_itself_after_410() {
     host.stop().await;
 }
 
-// LAN-3, STP-17
+/// When one host's circuit opens, the other hosts ramp up from a single request within seconds.
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn open_circuit_of_one_host_restrains_the_other() {
@@ -135,7 +133,7 @@ async fn open_circuit_of_one_host_restrains_the_other() {
 mod extended {
     use super::*;
 
-    // LAN-5
+    /// With default settings, no message is lost if a destination is down or misconfigured for 72 hours.
     #[tokio::test(flavor = "multi_thread")]
     async fn outage_of_72_hours_costs_no_message() {
         let mut harness = Harness::new().await;

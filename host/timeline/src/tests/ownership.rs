@@ -4,7 +4,6 @@ use forebay_store::testing::RawConnection;
 
 use super::*;
 
-// TL-7
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_paused_past_its_lease_is_fenced() {
     let mut harness = Harness::new().await;
@@ -34,7 +33,6 @@ async fn owner_paused_past_its_lease_is_fenced() {
     new.stop().await;
 }
 
-// TL-7
 #[tokio::test(flavor = "multi_thread")]
 async fn shard_is_acquired_after_release() {
     let mut harness = Harness::new().await;
@@ -48,7 +46,6 @@ async fn shard_is_acquired_after_release() {
     new.stop().await;
 }
 
-// TL-3, TL-7
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_jump_does_not_cost_standalone_host_its_lease() {
     let mut harness = Harness::new().await;
@@ -70,7 +67,8 @@ async fn clock_jump_does_not_cost_standalone_host_its_lease() {
     host.stop().await;
 }
 
-// TL-13
+/// A host that was paused and then gets its shard back continues every lane, even if it had seen attempts in progress
+/// that belonged to the owner in between.
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_that_saw_the_attempt_of_its_successor_continues_the_lane() {
     let mut harness = Harness::new().await;

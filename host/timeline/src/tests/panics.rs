@@ -28,7 +28,6 @@ async fn wait_for_fault(host: &TestHost, predicate: impl Fn(&ShardFault) -> bool
     fault.unwrap()
 }
 
-// TL-7, TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn actor_restarts_after_panic_without_loss() {
     for phase in [WritePhase::Before, WritePhase::After] {
@@ -57,7 +56,6 @@ async fn actor_restarts_after_panic_without_loss() {
     }
 }
 
-// TL-7, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_neither_waits_for_attempts_in_flight_nor_repeats_them() {
     let mut harness = Harness::new().await;
@@ -78,7 +76,6 @@ async fn restart_neither_waits_for_attempts_in_flight_nor_repeats_them() {
     host.stop().await;
 }
 
-// TL-7
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_panics_disable_the_shard() {
     let harness = Harness::new().await;
@@ -101,7 +98,6 @@ async fn repeated_panics_disable_the_shard() {
     host.stop().await;
 }
 
-// TL-7
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_panics_move_shard_to_another_host() {

@@ -24,7 +24,6 @@ impl TestHost {
     }
 }
 
-// LAN-3, TL-4
 #[tokio::test(flavor = "multi_thread")]
 async fn pause_stops_messages_waiting_for_permits() {
     let mut harness = Harness::new().await;
@@ -53,7 +52,6 @@ async fn pause_stops_messages_waiting_for_permits() {
     host.stop().await;
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn open_circuit_stops_messages_waiting_for_permits() {
     let mut harness = Harness::new().await;

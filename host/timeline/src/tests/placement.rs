@@ -44,7 +44,6 @@ pub(super) async fn wait_for_placement(harness: &Harness, hosts: [&TestHost; 2],
     advance_until(harness, hosts, is_placed).await;
 }
 
-// TL-7
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn shards_are_balanced_and_move_on_shutdown() {
@@ -76,7 +75,6 @@ async fn shards_are_balanced_and_move_on_shutdown() {
     second.stop().await;
 }
 
-// TL-7
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_hosts_shards_move_after_lease_expiry() {
@@ -93,7 +91,6 @@ async fn dead_hosts_shards_move_after_lease_expiry() {
     second.stop().await;
 }
 
-// TL-7
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn host_withdraws_from_shard_it_cannot_open() {
@@ -136,7 +133,7 @@ async fn host_withdraws_from_shard_it_cannot_open() {
     second.stop().await;
 }
 
-// TL-11
+/// A host without disk space or file descriptors leaves its shards to hosts that have them.
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn host_that_cannot_deliver_hands_over_its_shards() {

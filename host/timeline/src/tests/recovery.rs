@@ -22,7 +22,7 @@ async fn emit_indexed(harness: &mut Harness, host: &TestHost, count: usize) -> V
     ids
 }
 
-// TL-2
+/// Losing the RocksDB directory loses no data, because SQL stores every command and outcome.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_index_is_rebuilt_without_loss() {
     let mut harness = Harness::new().await;
@@ -39,7 +39,6 @@ async fn deleted_index_is_rebuilt_without_loss() {
     host.stop().await;
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_value_triggers_rebuild_without_loss() {
     let mut harness = Harness::new().await;
@@ -76,7 +75,6 @@ async fn corrupt_value_triggers_rebuild_without_loss() {
     host.stop().await;
 }
 
-// TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_resumes_from_applied_position() {
     let mut harness = Harness::new().await;
@@ -107,7 +105,6 @@ async fn admit_and_crash(harness: &Harness, ids: &[MessageId]) {
 /// Real time allowed for incorrect behavior to show up.
 const OBSERVATION_WINDOW: Duration = Duration::from_millis(300);
 
-// TL-3, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_waits_for_trusted_clock() {
     let mut harness = Harness::new().await;
@@ -129,7 +126,8 @@ async fn recovery_waits_for_trusted_clock() {
     host.stop().await;
 }
 
-// TL-6
+/// A crash between Publish Admission and the outcome leaves the attempt `uncertain`. The destination's policy decides
+/// whether to retry with the same idempotency key, hold the message for an operator or end it.
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_applies_uncertain_policy() {
     let mut harness = Harness::new().await;
@@ -153,7 +151,6 @@ async fn recovery_applies_uncertain_policy() {
     host.stop().await;
 }
 
-// TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_drains_and_releases_lease() {
     let harness = Harness::new().await;
@@ -169,7 +166,6 @@ async fn shutdown_drains_and_releases_lease() {
     assert!(lease.is_some(), "lease should be available immediately");
 }
 
-// TL-3, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn expiry_recovers_unacknowledged_admission() {
     let mut harness = Harness::new().await;

@@ -52,7 +52,7 @@ async fn emit_failing(harness: &Harness, destination: &str) -> MessageId {
     id
 }
 
-// CRD-23
+/// Replacing a credential does not shorten the waits that are due to other failures.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_key_makes_only_its_rejected_messages_due_and_keeps_their_order() {
     let mut harness = Harness::new().await;
@@ -86,7 +86,6 @@ async fn new_key_makes_only_its_rejected_messages_due_and_keeps_their_order() {
     }
 }
 
-// CRD-23
 #[tokio::test(flavor = "multi_thread")]
 async fn rejection_that_arrives_after_a_new_binding_is_due() {
     let mut harness = Harness::new().await;
@@ -113,7 +112,6 @@ async fn rejection_that_arrives_after_a_new_binding_is_due() {
     assert_eq!(slow.received.len(), 2);
 }
 
-// CRD-23
 #[tokio::test(flavor = "multi_thread")]
 async fn next_owner_notices_that_the_destination_names_another_credential() {
     let mut harness = Harness::new().await;
@@ -131,7 +129,6 @@ async fn next_owner_notices_that_the_destination_names_another_credential() {
     assert_eq!(sink.received.len(), 2);
 }
 
-// CRD-23
 #[tokio::test(flavor = "multi_thread")]
 async fn new_signing_secret_makes_messages_due() {
     let mut harness = Harness::new().await;
@@ -177,7 +174,6 @@ async fn emit_rejected(harness: &Harness, fingerprint: u64, count: usize) -> Vec
     ids
 }
 
-// CRD-23, PRG-2
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_of_one_replaced_credential_does_not_delay_another() {
     let mut harness = Harness::new().await;
@@ -200,7 +196,7 @@ async fn backlog_of_one_replaced_credential_does_not_delay_another() {
     assert!(earlier <= 64, "it waited for {earlier} messages, which is more than a page");
 }
 
-// CRD-23: the test takes the session's place, because a probe would close the circuit too.
+/// The test takes the session's place, because a probe would close the circuit too.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_key_wakes_the_session_to_close_its_circuit() {
     let mut harness = Harness::new().await;

@@ -4,7 +4,6 @@ use forebay_store::testing::tenant;
 
 use super::*;
 
-// TL-8, OBS-1, DRR-5
 #[tokio::test(flavor = "multi_thread")]
 async fn resized_shards_rebuild_and_deliver_in_order() {
     let mut harness = Harness::with_fixture(Fixture::with(|options| options.shards = None).await).await;

@@ -180,7 +180,6 @@ impl Executor {
     }
 }
 
-// STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn sequential_steps_touch_neither_the_feed_nor_the_index() {
     let mut executor = Executor::start(Harness::new().await).await;
@@ -205,7 +204,6 @@ async fn sequential_steps_touch_neither_the_feed_nor_the_index() {
     executor.stop().await.store.assert_counters_match().await;
 }
 
-// STP-10, SLP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_that_cannot_be_sent_at_once_are_refused() {
     let mut harness = Harness::new().await;
@@ -235,7 +233,6 @@ async fn steps_that_cannot_be_sent_at_once_are_refused() {
     assert!(!executor.admits(&[step("ok")]).await);
 }
 
-// STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_lanes_refuse_steps() {
     let mut harness = Harness::new().await;
@@ -272,7 +269,6 @@ async fn blocked_lanes_refuse_steps() {
     executor.stop().await;
 }
 
-// STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_and_untrusted_clock_refuse_steps() {
     let mut harness = Harness::new().await;
@@ -292,7 +288,6 @@ async fn rate_limit_and_untrusted_clock_refuse_steps() {
     executor.stop().await;
 }
 
-// STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn exhausted_resource_refuses_steps() {
     let mut harness = Harness::new().await;
@@ -306,7 +301,6 @@ async fn exhausted_resource_refuses_steps() {
     host.stop().await;
 }
 
-// STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn step_overtakes_no_queued_message() {
     let (mut executor, run, answer) = Executor::with_busy_lane().await;
@@ -323,7 +317,6 @@ async fn step_overtakes_no_queued_message() {
     executor.stop().await;
 }
 
-// STP-2, STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn no_run_waits_for_a_busy_lane() {
     let (executor, _, answer) = Executor::with_busy_lane().await;
@@ -334,7 +327,6 @@ async fn no_run_waits_for_a_busy_lane() {
     executor.stop().await;
 }
 
-// STP-10, STP-16
 #[tokio::test(flavor = "multi_thread")]
 async fn step_passes_only_the_messages_that_are_younger_than_its_turn() {
     let (mut executor, run, answer) = Executor::with_busy_lane().await;
@@ -358,7 +350,6 @@ async fn step_passes_only_the_messages_that_are_younger_than_its_turn() {
     executor.stop().await;
 }
 
-// STP-10, LAN-1
 #[tokio::test(flavor = "multi_thread")]
 async fn direct_steps_leave_the_other_lane_its_part_of_the_limit() {
     let (mut executor, run, answer) = Executor::with_busy_lane().await;
@@ -376,7 +367,6 @@ async fn direct_steps_leave_the_other_lane_its_part_of_the_limit() {
     executor.stop().await;
 }
 
-// STP-10, SHR-1
 #[tokio::test(flavor = "multi_thread")]
 async fn run_gives_up_its_permit_to_a_tenant_that_waits() {
     let mut harness = Harness::new().await;
@@ -407,7 +397,6 @@ async fn run_gives_up_its_permit_to_a_tenant_that_waits() {
     executor.stop().await;
 }
 
-// STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_direct_attempt_is_retried_from_the_queue() {
     let mut executor = Executor::start(Harness::new().await).await;
@@ -424,7 +413,6 @@ async fn failed_direct_attempt_is_retried_from_the_queue() {
     executor.stop().await;
 }
 
-// STP-10, STP-1, TL-8
 #[tokio::test(flavor = "multi_thread")]
 async fn next_owner_recovers_direct_attempts_even_after_a_resize() {
     for shards in [4, 1] {
@@ -471,7 +459,6 @@ async fn next_owner_recovers_direct_attempts_even_after_a_resize() {
     }
 }
 
-// STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn step_of_an_unconfirmed_commit_is_recovered() {
     for is_late in [false, true] {
@@ -498,7 +485,6 @@ async fn step_of_an_unconfirmed_commit_is_recovered() {
     }
 }
 
-// STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn direct_claim_does_not_interfere_with_the_same_step_in_the_queue() {
     let executor = Executor::start(Harness::new().await).await;
@@ -513,7 +499,6 @@ async fn direct_claim_does_not_interfere_with_the_same_step_in_the_queue() {
     executor.stop().await;
 }
 
-// STP-10, WRK-3
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
     let mut harness = Harness::new().await;
@@ -533,7 +518,6 @@ async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
     host.stop().await;
 }
 
-// SLP-2
 #[tokio::test(flavor = "multi_thread")]
 async fn session_that_does_not_reply_cannot_hold_a_response_past_a_timer() {
     let (mut executor, run, answer) = Executor::with_busy_lane().await;
@@ -549,7 +533,6 @@ async fn session_that_does_not_reply_cannot_hold_a_response_past_a_timer() {
     executor.stop().await;
 }
 
-// STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn outcome_of_an_unconfirmed_commit_settles_its_claim() {
     let mut executor = Executor::start(Harness::new().await).await;
@@ -567,7 +550,6 @@ async fn outcome_of_an_unconfirmed_commit_settles_its_claim() {
     harness.store.assert_counters_match().await;
 }
 
-// STP-10, OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn watchdog_accounts_for_a_direct_attempt() {
     let executor = Executor::start(Harness::new().await).await;
@@ -580,7 +562,6 @@ async fn watchdog_accounts_for_a_direct_attempt() {
     executor.stop().await;
 }
 
-// TL-7, STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn inherited_direct_attempt_counts_against_its_lane_and_is_not_repeated() {
     let (executor, _run, answer) = Executor::with_busy_lane().await;
@@ -595,7 +576,6 @@ async fn inherited_direct_attempt_counts_against_its_lane_and_is_not_repeated() 
     assert!(executor.stop().await.receiver.received.is_empty());
 }
 
-// TL-16, STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn step_of_an_unconfirmed_commit_is_sent_only_if_that_has_applied() {
     let mut executor = Executor::start(Harness::new().await).await;
@@ -611,7 +591,6 @@ async fn step_of_an_unconfirmed_commit_is_sent_only_if_that_has_applied() {
     assert!(executor.stop().await.receiver.received.is_empty());
 }
 
-// CRD-23
 #[tokio::test(flavor = "multi_thread")]
 async fn new_key_makes_a_rejected_step_due() {
     let mut harness = Harness::new().await;

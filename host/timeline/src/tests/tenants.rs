@@ -30,7 +30,6 @@ fn index_records(harness: &Harness) -> Vec<(ColumnFamily, String)> {
     records
 }
 
-// TEN-6, TEN-7
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_clears_the_index_and_its_lanes_are_reused() {
     let mut harness = Harness::new().await;

@@ -54,7 +54,8 @@ async fn resolve_and_delete(harness: &Harness, id: MessageId) {
     assert!(harness.store.messages().entries(&[id]).await.unwrap().is_empty());
 }
 
-// RET-4, TL-2
+/// Deleting messages never loses another message: an index that is behind the deleted part of the feed is rebuilt from
+/// SQL.
 #[tokio::test(flavor = "multi_thread")]
 async fn index_behind_trim_point_is_rebuilt() {
     let mut harness = Harness::new().await;
@@ -81,7 +82,6 @@ async fn index_behind_trim_point_is_rebuilt() {
     host.stop().await;
 }
 
-// RET-4, TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoint_behind_trim_point_is_rejected() {
     let mut harness = Harness::new().await;
@@ -103,7 +103,7 @@ async fn checkpoint_behind_trim_point_is_rejected() {
     host.stop().await;
 }
 
-// RET-4: a running shard detects the gap on its next feed page.
+/// A running shard detects the gap on its next feed page.
 #[tokio::test(flavor = "multi_thread")]
 async fn feed_gap_restarts_shard_without_loss() {
     let mut harness = Harness::new().await;
@@ -126,7 +126,7 @@ async fn feed_gap_restarts_shard_without_loss() {
     host.stop().await;
 }
 
-// RET-4: the entry is dropped when it becomes due, and nothing is sent.
+/// The entry is dropped when it becomes due, and nothing is sent.
 #[tokio::test(flavor = "multi_thread")]
 async fn entry_of_deleted_message_is_dropped() {
     let mut harness = Harness::new().await;

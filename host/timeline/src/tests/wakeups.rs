@@ -35,7 +35,6 @@ async fn run_until(task: impl Future, event: impl Future) {
     }
 }
 
-// LAN-3
 #[tokio::test]
 async fn changed_gate_wakes_its_watcher() {
     let fixture = Fixture::new().await;
@@ -97,7 +96,6 @@ async fn unreadable_database_clock_wakes_the_pollers() {
     fixture.store.assert_wakes_pollers(watcher).await;
 }
 
-// CRD-23
 #[tokio::test]
 async fn retry_that_is_made_due_wakes_the_reader_of_its_feed() {
     let host = IdleShard::new().await;

@@ -74,7 +74,7 @@ fn keyed(harness: &Harness, due_at: Timestamp) -> NewMessage {
     NewMessage { ordering_key: Some("key".to_owned()), ..harness.message("ordered", due_at) }
 }
 
-// OBS-9: newer messages flow, and the lost one is behind a backlog of several pages.
+/// The message is found although newer ones flow, and it is behind a backlog of several pages.
 #[tokio::test(flavor = "multi_thread")]
 async fn message_that_the_index_lacks_is_found_and_sent() {
     let mut watched = Watched::start(Harness::new().await).await;
@@ -88,7 +88,6 @@ async fn message_that_the_index_lacks_is_found_and_sent() {
     watched.assert_repaired(Stage::Messages, id).await;
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn index_that_is_ahead_of_the_feed_is_rebuilt() {
     let mut watched = Watched::start(Harness::new().await).await;
@@ -100,7 +99,6 @@ async fn index_that_is_ahead_of_the_feed_is_rebuilt() {
     watched.assert_repaired(Stage::Feed, id).await;
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn attempt_that_nobody_makes_is_recovered() {
     let mut watched = Watched::start(Harness::new().await).await;
@@ -110,7 +108,6 @@ async fn attempt_that_nobody_makes_is_recovered() {
     watched.assert_repaired(Stage::Attempts, id).await;
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn head_that_exists_only_in_the_index_is_dropped() {
     let mut watched = Watched::start(ordered_harness(Harness::new().await)).await;
@@ -120,7 +117,6 @@ async fn head_that_exists_only_in_the_index_is_dropped() {
     watched.assert_repaired(Stage::Messages, ids[1]).await;
 }
 
-// OBS-9
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn message_that_lost_its_outbox_row_is_sequenced() {
@@ -131,7 +127,6 @@ async fn message_that_lost_its_outbox_row_is_sequenced() {
     watched.assert_repaired(Stage::Messages, id).await;
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_head_is_found_in_a_lane_that_awaits_reconciliation() {
     let mut watched = Watched::start(ordered_harness(Harness::new().await)).await;
@@ -143,7 +138,6 @@ async fn stale_head_is_found_in_a_lane_that_awaits_reconciliation() {
     Watched::start(watched.harness).await.assert_repaired(Stage::Messages, ids[1]).await;
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn shard_without_an_owner_is_a_stall() {
     let mut watched = Watched::start(Harness::new().await).await;
@@ -152,7 +146,6 @@ async fn shard_without_an_owner_is_a_stall() {
     watched.wait_for_stall(Stage::Shards).await;
 }
 
-// OBS-9
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn outbox_that_cannot_be_drained_is_a_stall() {
@@ -168,7 +161,6 @@ async fn outbox_that_cannot_be_drained_is_a_stall() {
     watched.host.stop().await;
 }
 
-// OBS-9
 #[tokio::test(flavor = "multi_thread")]
 async fn stall_keeps_ageing_while_its_repair_waits_for_an_attempt() {
     let mut watched = Watched::start(Harness::new().await).await;
@@ -182,7 +174,6 @@ async fn stall_keeps_ageing_while_its_repair_waits_for_an_attempt() {
     watched.host.stop().await;
 }
 
-// OBS-10
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_with_a_reason_to_wait_raise_no_alarm() {
     let mut harness = ordered_harness(Harness::new().await);
@@ -207,7 +198,6 @@ async fn messages_with_a_reason_to_wait_raise_no_alarm() {
     watched.host.stop().await;
 }
 
-// TL-12, TL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn waits_computed_while_the_clock_was_ahead_end_but_chosen_delays_do_not() {
     let mut watched = Watched::start(Harness::with_fixture(Fixture::starting_at(START + 2 * HOUR).await).await).await;
@@ -230,7 +220,6 @@ async fn waits_computed_while_the_clock_was_ahead_end_but_chosen_delays_do_not()
     watched.host.stop().await;
 }
 
-// TL-12
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_and_redrive_under_a_clock_that_is_ahead_do_not_wait_for_it() {
     let harness = Harness::new().await;
@@ -258,7 +247,6 @@ async fn recovery_and_redrive_under_a_clock_that_is_ahead_do_not_wait_for_it() {
     watched.host.stop().await;
 }
 
-// TL-12
 #[tokio::test(flavor = "multi_thread")]
 async fn backoff_from_a_clock_that_was_ahead_ends_although_no_round_has_seen_that_clock() {
     let mut harness = Harness::with_fixture(Fixture::starting_at(START + 2 * HOUR).await).await;
@@ -277,7 +265,6 @@ async fn backoff_from_a_clock_that_was_ahead_ends_although_no_round_has_seen_tha
     host.stop().await;
 }
 
-// TL-10
 #[tokio::test(flavor = "multi_thread")]
 async fn attempt_of_a_dead_host_is_retried_without_its_backoff() {
     let mut harness = Harness::new().await;

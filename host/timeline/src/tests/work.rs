@@ -13,7 +13,6 @@ const CLAIMED_MAX: usize = 64;
 /// Number of delayed messages rescheduled to now during the flood.
 const RESCHEDULED: usize = 10;
 
-// WRK-3
 #[tokio::test]
 async fn infeasible_work_plan_is_rejected() {
     let options = |claimed_max, memory_bytes| TimelineOptions {
@@ -50,7 +49,6 @@ async fn infeasible_work_plan_is_rejected() {
     );
 }
 
-// WRK-1, OBS-1, LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn inspection_and_gates_span_multiple_turns() {
     let mut harness = Harness::new().await;
@@ -83,7 +81,8 @@ async fn inspection_and_gates_span_multiple_turns() {
 mod slow {
     use super::*;
 
-    // WRK-1, WRK-2
+    /// Control and outcome reserves stay free when ordinary scheduling is saturated. A shard can always drain, record
+    /// outcomes and close unsafe work.
     #[tokio::test(flavor = "multi_thread")]
     async fn control_work_progresses_during_flood() {
         let mut harness = Harness::new().await;

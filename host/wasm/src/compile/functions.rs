@@ -121,7 +121,6 @@ mod tests {
     use crate::engine::Threads;
     use crate::tests::hostile::{NOOP_GUEST, WatGuest};
 
-    // GST-5
     #[test]
     fn cached_functions_give_the_same_code() {
         let directory = tempfile::tempdir().unwrap();

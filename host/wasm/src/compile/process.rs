@@ -137,7 +137,6 @@ mod tests {
     use super::*;
     use crate::CompileLimits;
 
-    // GST-10
     #[test]
     fn component_is_blamed_only_for_what_it_causes() {
         let job = Job { parent: 1, engine: 0, limits: CompileLimits::DEFAULT };

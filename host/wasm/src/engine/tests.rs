@@ -34,7 +34,7 @@ fn instantiate(module: &Module) -> (Store<()>, Instance, Memory) {
     (store, instance, memory)
 }
 
-// GST-13
+/// The linear memory that the instance pool keeps for reuse is at most as large as the budget.
 #[test]
 fn all_slots_together_keep_no_more_than_the_budget() {
     // There are also four slots for calls, and two for trials.
@@ -75,13 +75,13 @@ fn rollouts_reuse_the_slots_of_earlier_generations() {
     assert!(slots <= 32, "{slots} idle slots keep memory resident");
 }
 
-// GST-1, GST-5
+/// Each call runs in a fresh instance.
 #[test]
 fn no_instance_sees_an_earlier_one_after_a_reset_by_copying() {
     assert_slots_are_reset(Enabled::No);
 }
 
-// GST-1, GST-5: before Linux 6.7, and on other systems, this resets by copying too.
+/// Before Linux 6.7, and on other systems, this resets by copying too.
 #[test]
 fn no_instance_sees_an_earlier_one_after_a_reset_by_scanning() {
     assert_slots_are_reset(Enabled::Auto);
@@ -195,7 +195,6 @@ mod linux {
         entries.filter(|entry| entry & PRESENT_OR_SWAPPED != 0).count() * page_size()
     }
 
-    // GST-13
     #[test]
     fn slot_keeps_no_more_than_its_share_after_ever_smaller_instances() {
         let kept = kept_after_ever_smaller_instances(&start(&few_slots()).unwrap());

@@ -46,7 +46,6 @@ mod tests {
         format!("name = 'p'\nversion = '1'\n[[routes]]\npath = 'a'\n{keys}")
     }
 
-    // ADM-5
     #[test]
     fn only_a_new_manifest_must_mention_its_dedup_keys() {
         for keys in ["verify = 'plain'", "verify = 'basic'\nsecret = 's'", "verify = 'plain'\nsignal = 'paid'"] {
@@ -58,7 +57,6 @@ mod tests {
         }
     }
 
-    // DST-7, DST-9
     #[test]
     fn only_a_new_statement_must_mention_its_tenant() {
         let text = "name = 'p'\nversion = '1'\nflows = ['f']\ndestinations = ['db']\n\
@@ -73,7 +71,6 @@ mod tests {
         assert!(must_change(text) && !must_change(&format!("{text}\nmust_change = false")));
     }
 
-    // ADM-5
     #[test]
     fn every_preset_decides_on_a_dedup_key_that_a_route_can_drop() {
         for (name, _) in PRESETS {

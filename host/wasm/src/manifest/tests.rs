@@ -131,7 +131,6 @@ fn parses_all_keys() {
     assert_eq!(route.response, AckResponse::Constant(empty(204)));
 }
 
-// ADM-6, CLM-3
 #[test]
 fn parses_route_ordering_and_event_list() {
     let route = valid_route(
@@ -393,7 +392,6 @@ fn parses_fixed_and_dynamic_queue_class() {
     );
 }
 
-// COA-3
 #[test]
 fn parses_source_projection() {
     let base = "verify = \"plain\"\ncoalescing = \"source_projection\"";
@@ -438,7 +436,6 @@ fn parses_readers_with_defaults() {
     assert!(manifest.reader("unknown").is_none());
 }
 
-// GST-4
 #[test]
 fn rejects_invalid_readers() {
     let reader = |rest: &str| format!("{MINIMAL}[[readers]]\nname = \"contacts\"\n{rest}");
@@ -536,7 +533,6 @@ fn rejects_invalid_handshakes_and_signatures() {
     }
 }
 
-// ADM-5
 #[test]
 fn custom_dedup_key_does_not_inherit_variants() {
     let policy = |keys: &str| valid_route(&format!("verify = 'stripe'\nsecret = 's'\n{keys}")).reused_key;
@@ -553,7 +549,7 @@ fn secret_headers_cannot_be_renamed() {
     );
 }
 
-// STT-1
+/// The source lane serializes access to the state, so a manifest with state needs source ordering and a blocking head.
 #[test]
 fn state_requires_serial_routes() {
     let ordered = "verify = 'plain'\nordering = 'source'\nsource_key = { pointer = '/id' }";
@@ -589,7 +585,6 @@ fn schedules_are_validated() {
     }
 }
 
-// COA-2
 #[test]
 fn strictly_ordered_route_may_coalesce() {
     let route = valid_route(
@@ -598,7 +593,6 @@ fn strictly_ordered_route_may_coalesce() {
     assert_eq!((route.coalescing, route.ordering), (Coalescing::LatestBySource, Ordering::Route));
 }
 
-// RUN-1
 #[test]
 fn flows_need_no_route_and_have_names_of_their_own() {
     let parse = |keys: &str| parse_manifest(&format!("{PREAMBLE}{keys}"));
@@ -615,7 +609,7 @@ fn flows_need_no_route_and_have_names_of_their_own() {
     }
 }
 
-// APP-14
+/// Only the host starts connect and disconnect flows. No request, webhook, child, timer or replay can take their place.
 #[test]
 fn connection_flows_need_no_route_and_cannot_be_started_otherwise() {
     let parse = |keys: &str| parse_manifest(&format!("{PREAMBLE}{keys}"));
@@ -637,7 +631,6 @@ fn connection_flows_need_no_route_and_cannot_be_started_otherwise() {
     }
 }
 
-// SIG-1
 #[test]
 fn signal_route_has_a_key_but_no_order() {
     for (preset, _) in PRESETS.iter().filter(|(name, _)| ["github", "hubspot", "slack", "stripe"].contains(name)) {
@@ -647,7 +640,6 @@ fn signal_route_has_a_key_but_no_order() {
     }
 }
 
-// ANS-1, ANS-2
 #[test]
 fn route_answers_with_a_constant_or_the_flows_response() {
     let response = |keys: &str| valid_route(keys).response;
@@ -664,7 +656,6 @@ fn route_answers_with_a_constant_or_the_flows_response() {
     assert_eq!((headers[0].name.as_str(), &body[..]), ("retry-after", &b"ok"[..]));
 }
 
-// SIG-1, ANS-1
 #[test]
 fn signals_and_responses_are_validated() {
     const KEYED: &str = "source_key = { pointer = '/id' }";
@@ -690,7 +681,6 @@ fn signals_and_responses_are_validated() {
     }
 }
 
-// URL-1
 #[test]
 fn destination_is_a_name_or_a_table() {
     let keys = "name = 'b'\nurl = 'HTTPS://Bücher.example:443/v1'\nhosts = ['*.cdn.example']\ntimeout_ms = 900000\n\
@@ -735,7 +725,6 @@ fn invalid_destination_is_reported_with_its_line() {
     }
 }
 
-// DST-1
 #[test]
 fn statements_belong_to_a_declared_destination_and_hide_nothing() {
     let parse = |tables: &str| parse_manifest(&format!("{PREAMBLE}flows = ['f']\ndestinations = ['db']\n{tables}"));
@@ -764,7 +753,6 @@ fn implicit_import_may_also_be_declared() {
     assert_eq!(parse_manifest(&text).unwrap().imports, [ImportName::Log, ImportName::Clock, ImportName::Random]);
 }
 
-// APP-15
 #[test]
 fn route_of_an_app_needs_a_signature_and_an_account() {
     for (keys, expected) in [

@@ -73,7 +73,6 @@ async fn batch_read_round_trip() {
     assert_eq!(output.note.as_deref(), Some("a=1, b not found"));
 }
 
-// GST-4
 #[tokio::test]
 async fn requested_reads_are_validated() {
     let engine = TestEngine::start();
@@ -102,7 +101,7 @@ async fn requested_reads_are_validated() {
     assert!(reads.is_empty(), "a read without keys should be dropped");
 }
 
-// GST-4: a guest can choose neither the origin nor the credential.
+/// A guest can choose neither the origin nor the credential.
 #[tokio::test]
 async fn encoded_request_is_validated() {
     let engine = TestEngine::start();
@@ -121,7 +120,7 @@ async fn encoded_request_is_validated() {
     );
 }
 
-// URL-1: the transport refuses a URL that stays absolute, unless it is below the base URL.
+/// The transport refuses a URL that stays absolute, unless it is below the base URL.
 #[tokio::test]
 async fn absolute_url_of_a_read_is_mapped_within_its_destination() {
     let engine = TestEngine::start();
@@ -135,7 +134,6 @@ async fn absolute_url_of_a_read_is_mapped_within_its_destination() {
     }
 }
 
-// GST-1, GST-3
 #[tokio::test]
 async fn encode_and_decode_failures_are_classified() {
     let engine = TestEngine::start();
@@ -167,7 +165,6 @@ async fn encode_and_decode_failures_are_classified() {
     assert!(decode(&generation, &["a"], "{}").await.is_ok());
 }
 
-// GST-3
 #[tokio::test]
 async fn response_exceeding_guest_memory_fails_call() {
     let engine = TestEngine::start();
@@ -187,7 +184,6 @@ async fn unrequested_and_duplicate_records_are_dropped() {
     assert_eq!(duplicates.ambiguous, BTreeSet::from(["a".to_owned(), "decode-twice".to_owned()]));
 }
 
-// GST-5
 #[tokio::test]
 async fn dry_run_uses_only_recorded_reads() {
     let engine = TestEngine::start();

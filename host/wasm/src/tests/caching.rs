@@ -98,7 +98,6 @@ async fn load(engine: &TestEngine, component: Bytes) -> Result<Arc<LoadedGenerat
     engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await
 }
 
-// GST-6
 #[tokio::test]
 async fn warm_cache_avoids_compilation() {
     check_warm_cache(3).await;
@@ -115,7 +114,6 @@ async fn check_warm_cache(components: u8) {
     }
 }
 
-// GST-4
 #[tokio::test]
 async fn cached_component_is_checked_against_each_manifest() {
     let engine = TestEngine::start();
@@ -131,7 +129,6 @@ async fn cached_component_is_checked_against_each_manifest() {
 mod extended {
     use super::*;
 
-    // GST-6
     #[tokio::test]
     async fn warm_cache_avoids_compilation_of_many_packs() {
         check_warm_cache(20).await;

@@ -21,7 +21,7 @@ async fn assert_fails(generation: &LoadedGeneration, behavior: serde_json::Value
     expected.assert_eq(&failure(generation, behavior).await.to_string());
 }
 
-// GST-2
+/// Fuel bounds computation deterministically.
 #[tokio::test]
 async fn infinite_loop_runs_out_of_fuel_with_backtrace() {
     let engine = TestEngine::start();
@@ -33,7 +33,6 @@ async fn infinite_loop_runs_out_of_fuel_with_backtrace() {
     }
 }
 
-// GST-2
 #[tokio::test]
 async fn infinite_loop_times_out_without_blocking_others() {
     let engine = TestEngine::start();
@@ -56,7 +55,6 @@ async fn infinite_loop_times_out_without_blocking_others() {
     assert!(failure.message.contains("in hostile::spin"), "{failure}");
 }
 
-// GST-3
 #[tokio::test]
 async fn memory_limit_is_enforced() {
     let engine = TestEngine::start();
@@ -101,7 +99,6 @@ async fn stack_overflow_reports_backtrace() {
     assert!(failure.message.contains("hostile::recurse"), "{failure}");
 }
 
-// GST-3
 #[tokio::test]
 async fn output_size_is_checked_before_copying() {
     let engine = TestEngine::start();
@@ -118,7 +115,6 @@ async fn output_size_is_checked_before_copying() {
     .await;
 }
 
-// GST-3
 #[tokio::test(flavor = "current_thread")]
 async fn log_flood_is_truncated_and_counted() {
     let engine = TestEngine::start();
@@ -145,7 +141,6 @@ async fn guest_failures_keep_class_and_reason() {
     assert_eq!(malformed.class, FailureClass::InvalidInput);
 }
 
-// GST-4
 #[tokio::test]
 async fn output_is_validated_against_manifest() {
     let engine = TestEngine::start();
@@ -209,7 +204,6 @@ async fn due_and_expiry_times_are_validated() {
     }
 }
 
-// GST-1, GST-2
 #[tokio::test]
 async fn timers_run_under_call_limits() {
     let engine = TestEngine::start();
@@ -242,7 +236,6 @@ async fn timers_run_under_call_limits() {
     assert_eq!(failure.class, FailureClass::BadOutput, "messages must not target a flow destination");
 }
 
-// GST-5
 #[tokio::test]
 async fn randomness_is_deterministic_per_event() {
     let engine = TestEngine::start();
@@ -259,7 +252,6 @@ async fn randomness_is_deterministic_per_event() {
     assert!(other.unwrap().note.unwrap().starts_with("1700000000000 "));
 }
 
-// GST-1
 #[tokio::test]
 async fn full_pool_queues_calls() {
     let engine = TestEngine::with_instances(1);
@@ -291,7 +283,6 @@ async fn pool_wait_timeout_fails_as_not_run() {
     assert_eq!(waiting.unwrap_err().class, FailureClass::NotRun);
 }
 
-// GST-3
 #[tokio::test]
 async fn concurrency_limit_applies_per_pack() {
     let engine = TestEngine::with_instances(4);
@@ -332,7 +323,6 @@ async fn falls_back_to_on_demand_allocation() {
     assert_eq!(completed(flow.complete(&mut run, 0, "").await.unwrap()).steps, 1);
 }
 
-// GST-1
 #[tokio::test]
 async fn failed_call_does_not_affect_next_call() {
     let engine = TestEngine::with_instances(1);

@@ -16,7 +16,6 @@ fn pull_request() -> Event {
     event
 }
 
-// GST-1, GST-4
 #[tokio::test]
 async fn pull_request_emits_notification_and_reminder() {
     let engine = TestEngine::start();
@@ -36,7 +35,7 @@ async fn pull_request_emits_notification_and_reminder() {
     assert_eq!(body["kind"], "reminder");
 }
 
-// GST-5
+/// The same event, reads and generation produce bit-identical output, given the same state, settings and journal.
 #[tokio::test]
 async fn output_is_deterministic_across_engines() {
     let mut outputs = Vec::new();
@@ -58,7 +57,6 @@ async fn unhandled_event_is_ignored_with_reason() {
     assert_eq!(outcome, RunOutcome::Ignored { reason: "`star` is not handled".to_owned() });
 }
 
-// GST-1, GST-6
 #[tokio::test]
 async fn generations_run_concurrently() {
     let engine = TestEngine::start();

@@ -119,7 +119,6 @@ impl WatGuest {
     }
 }
 
-// GST-2, SHR-6
 #[tokio::test]
 async fn loops_of_bulk_operations_and_of_host_calls_yield_and_end_at_their_deadline() {
     let imports = r#"
@@ -155,7 +154,6 @@ async fn noop_guest_returns_empty_output() {
     assert_eq!(output, FlowOutput::EMPTY);
 }
 
-// COM-3
 #[tokio::test]
 async fn guest_for_another_patch_version_is_linked_and_runs() {
     let imports = r#"(import "forebay:connector/diagnostics@0.1.0" "reached" (func (param i32 i32)))"#;
@@ -175,7 +173,6 @@ async fn guest_for_another_patch_version_is_linked_and_runs() {
     assert_eq!(run_flow(&generation, &event("hostile", &[], "{}")).await.unwrap(), Some(FlowOutput::EMPTY));
 }
 
-// GST-2, GST-6
 #[tokio::test]
 async fn failing_start_function_is_rejected_at_load() {
     let extra = "(func $spin (loop $again (br $again))) (start $spin)";
@@ -188,7 +185,6 @@ async fn failing_start_function_is_rejected_at_load() {
     WatGuest { extra, ..NOOP_GUEST }.assert_rejected(expect!["failed to instantiate component: trapped during initialization: wasm trap: wasm `unreachable` instruction executed"]).await;
 }
 
-// GST-6
 #[tokio::test]
 async fn start_function_may_require_a_running_clock() {
     // Go's runtime makes this check.
@@ -197,7 +193,6 @@ async fn start_function_may_require_a_running_clock() {
     assert_eq!(WatGuest { imports, extra, ..NOOP_GUEST }.outcome().await.unwrap(), Some(FlowOutput::EMPTY));
 }
 
-// GST-6
 #[tokio::test]
 async fn trap_during_initialization_shows_the_output() {
     let imports = r#"
@@ -218,7 +213,6 @@ async fn trap_during_initialization_shows_the_output() {
     WatGuest { imports, extra, ..NOOP_GUEST }.assert_rejected(expected).await;
 }
 
-// GST-2
 #[tokio::test]
 async fn start_function_evading_load_check_fails_only_its_call() {
     // The clock of the trial instantiation is earlier than that of any event.
@@ -233,7 +227,6 @@ async fn start_function_evading_load_check_fails_only_its_call() {
         .await;
 }
 
-// GST-2
 #[tokio::test]
 async fn loop_in_realloc_or_post_return_runs_out_of_fuel() {
     let realloc = "(loop $again (br $again)) unreachable";
@@ -252,7 +245,6 @@ async fn loop_in_realloc_or_post_return_runs_out_of_fuel() {
         .await;
 }
 
-// GST-3
 #[tokio::test]
 async fn trap_in_post_return_fails_call() {
     WatGuest { post_return: "unreachable", ..NOOP_GUEST }
@@ -263,7 +255,6 @@ async fn trap_in_post_return_fails_call() {
         .await;
 }
 
-// GST-2
 #[tokio::test]
 async fn host_call_loop_runs_out_of_fuel() {
     let imports = r#"(import "forebay:connector/random@0.1.0" "next" (func $next (result i64)))
@@ -277,14 +268,12 @@ async fn host_call_loop_runs_out_of_fuel() {
         .await;
 }
 
-// GST-3
 #[tokio::test]
 async fn infinite_recursion_overflows_stack() {
     let extra = "(func $deeper (param i32) (result i32) (i32.add (call $deeper (local.get 0)) (i32.const 1)))";
     WatGuest { extra, run: "(call $deeper (i32.const 0))", ..NOOP_GUEST }.assert_fails(FailureClass::Trap, expect!["stack overflow (possibly infinite recursion) in deeper, called from deeper, called from deeper, called from deeper, called from deeper, called from deeper, .."]).await;
 }
 
-// GST-3
 #[tokio::test]
 async fn memory_growth_is_limited() {
     let grow_forever = "(loop $again (drop (memory.grow (i32.const 1))) (br $again)) unreachable";
@@ -302,7 +291,6 @@ async fn memory_growth_is_limited() {
         .await;
 }
 
-// GST-3
 #[tokio::test]
 async fn table_growth_is_limited() {
     let extra = "(table $t 1 funcref)";
@@ -315,7 +303,6 @@ async fn table_growth_is_limited() {
         .await;
 }
 
-// GST-3, GST-6
 #[tokio::test]
 async fn oversized_memories_and_tables_are_rejected_at_load() {
     let memory = "(memory (export \"memory\") 4096)";
@@ -331,7 +318,6 @@ async fn oversized_memories_and_tables_are_rejected_at_load() {
     assert!(error.to_string().starts_with("invalid component: multiple memories"), "{error}");
 }
 
-// GST-3
 #[tokio::test]
 async fn malformed_return_values_are_bad_output() {
     let assert_bad_output = |run: &'static str, expected: Expect| async move {
@@ -372,7 +358,6 @@ async fn malformed_return_values_are_bad_output() {
     .await;
 }
 
-// GST-3
 #[tokio::test]
 async fn out_of_bounds_realloc_fails_call() {
     let failure = WatGuest { realloc: "(i32.const -16)", ..NOOP_GUEST }.outcome().await.unwrap_err();
@@ -381,7 +366,6 @@ async fn out_of_bounds_realloc_fails_call() {
         .assert_eq(&failure.message);
 }
 
-// GST-3
 #[tokio::test]
 async fn long_list_is_rejected_before_copying() {
     // Fill the memory with empty messages, each of which takes more space in the host than in the guest.
@@ -399,7 +383,6 @@ async fn long_list_is_rejected_before_copying() {
 }
 
 /// The contract has no recursive types, so the nesting depth of guest output is bounded.
-// GST-3
 #[test]
 fn return_type_depth_is_bounded() {
     use wit_parser::{Type, TypeDefKind};

@@ -29,7 +29,6 @@ fn list(prefix: &str, after: Option<&str>, limit: u32) -> steps::Step {
     steps::Step::ListRecords(steps::RecordRange { prefix: prefix.to_owned(), after: after.map(str::to_owned), limit })
 }
 
-// GST-4
 #[test]
 fn json_that_is_nested_too_deeply_is_not_called_invalid() {
     let check = |text: String| {
@@ -43,7 +42,6 @@ fn json_that_is_nested_too_deeply_is_not_called_invalid() {
     assert!(message.contains("the result is not valid JSON"), "{message}");
 }
 
-// REC-1, GST-4, GST-8
 #[test]
 fn steps_on_records_are_validated() {
     let get = |key: &str, count| steps::Step::GetRecords(vec![key.to_owned(); count]);
@@ -73,7 +71,6 @@ fn steps_on_records_are_validated() {
     assert_eq!(stored.body(), br#"{"write":[{"key":"a","value":null},{"key":"b","value":"\ud83d"}]}"#);
 }
 
-// APP-23
 #[test]
 fn request_has_one_place_for_the_secret_of_a_route() {
     const SECRET: &str = forebay_core::model::step::ROUTE_SECRET_PLACEHOLDER;
@@ -109,7 +106,6 @@ fn request_has_one_place_for_the_secret_of_a_route() {
     }
 }
 
-// STP-5, GST-4
 #[test]
 fn retries_of_a_request_are_validated() {
     let retries = |attempts, retry_time, allow: &[u16]| {
@@ -145,7 +141,6 @@ fn retries_of_a_request_are_validated() {
     );
 }
 
-// HTP-5
 #[test]
 fn header_that_declares_a_request_idempotent_is_neither_sent_nor_compared() {
     let with_headers = |headers| {
@@ -159,7 +154,6 @@ fn header_that_declares_a_request_idempotent_is_neither_sent_nor_compared() {
     assert_eq!((declared.headers(), declared.digest()), (plain.headers(), plain.digest()));
 }
 
-// CHD-4, GST-4
 #[test]
 fn successor_is_validated_and_keeps_the_source() {
     let output = |flow: &str, input: &str| types::Output {

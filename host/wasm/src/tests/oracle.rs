@@ -48,7 +48,6 @@ async fn run_in_pack(generation: &LoadedGeneration, subject: &str) -> Results {
     serde_json::from_slice(&completed(outcome).result.unwrap()).unwrap()
 }
 
-// GST-9
 #[test]
 #[ignore = "needs node"]
 fn unavailable_node_module_fails_the_build() {
@@ -66,7 +65,8 @@ fn unavailable_node_module_fails_the_build() {
 mod extended {
     use super::*;
 
-    // GST-9
+    /// JavaScript in a pack computes what it computes in Node.js, or else throws or fails the build, except for the
+    /// listed differences.
     #[tokio::test]
     #[ignore = "needs node"]
     async fn packs_compute_what_node_computes() {

@@ -105,7 +105,6 @@ fn rejects_decompression_bomb() {
     );
 }
 
-// GST-6
 #[tokio::test]
 async fn pack_check_errors_suggest_a_fix() {
     let pack_with = |component: &str| PackFile::encode(MANIFEST, &wat::parse_str(component).unwrap()).unwrap();
@@ -133,7 +132,6 @@ async fn pack_check_errors_suggest_a_fix() {
     }
 }
 
-// GST-6
 #[tokio::test]
 async fn oversized_file_is_rejected_without_reading() {
     let dir = tempfile::tempdir().unwrap();

@@ -85,35 +85,31 @@ async fn run(PackFile { manifest, component, .. }: PackFile) -> (Option<Bytes>, 
 mod slow {
     use super::*;
 
-    // GST-9, GST-11
     #[test]
     #[ignore = "needs node"]
     fn preserved_jsx_base_url_and_text_files_work() {
         build(include_str!("projects/next.txt"));
     }
 
-    // GST-9, GST-11
     #[test]
     #[ignore = "needs node"]
     fn legacy_decorators_and_removed_options_work() {
         build(include_str!("projects/nest.txt"));
     }
 
-    // GST-9, GST-11
+    /// The build warns where the author's code reads an environment variable.
     #[test]
     #[ignore = "needs node"]
     fn workspace_works_and_only_its_own_use_of_the_environment_is_reported() {
         build(include_str!("projects/workspace.txt"));
     }
 
-    // GST-9, GST-11
     #[test]
     #[ignore = "needs node"]
     fn options_of_a_referenced_project_apply() {
         build(include_str!("projects/vite.txt"));
     }
 
-    // GST-9
     #[test]
     #[ignore = "needs node"]
     fn imported_text_is_decoded_or_refused() {
@@ -149,7 +145,6 @@ mod slow {
         }
     }
 
-    // GST-9
     #[tokio::test]
     #[ignore = "needs node"]
     async fn commonjs_module_runs_when_it_is_evaluated_in_each_call() {
@@ -157,7 +152,6 @@ mod slow {
         assert_eq!(result.unwrap(), "true");
     }
 
-    // GST-9
     #[tokio::test]
     #[ignore = "needs node"]
     async fn needs_of_common_packages_are_met() {

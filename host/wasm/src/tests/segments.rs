@@ -55,7 +55,6 @@ fn ended(segment: Segment) -> Outcome {
     outcome
 }
 
-// GST-2, STP-6
 #[tokio::test]
 async fn fuel_is_renewed_but_not_saved_up() {
     let run = "(call $work (i32.const 100000)) (call $get) (call $wait)
@@ -70,7 +69,7 @@ async fn fuel_is_renewed_but_not_saved_up() {
     assert_eq!(ended(resume(segment, LONG_TIMEOUT).await).unwrap_err().class, FailureClass::OutOfFuel);
 }
 
-// GST-2, STP-6
+/// Fuel and the deadline start afresh after each await.
 #[tokio::test]
 async fn each_segment_has_its_own_deadline_and_time_slice() {
     // The work spans several time slices.
@@ -96,7 +95,6 @@ async fn each_segment_has_its_own_deadline_and_time_slice() {
     }
 }
 
-// GST-3
 #[tokio::test]
 async fn log_budget_is_renewed_and_lines_are_not_repeated() {
     let run = "(loop $again (call $log) (call $log) (call $get) (call $wait) (br $again)) unreachable";
@@ -115,7 +113,6 @@ async fn log_budget_is_renewed_and_lines_are_not_repeated() {
     assert_eq!((text.matches("<a line>").count(), text.matches("truncated").count()), (3, 3), "{text}");
 }
 
-// RUN-4
 #[tokio::test]
 async fn log_lines_are_collected_by_segment_and_outlive_a_trap() {
     let generation = load("(call $log) (call $get) (call $wait) (call $log) (call $log) unreachable", |_| {}).await;
@@ -127,7 +124,6 @@ async fn log_lines_are_collected_by_segment_and_outlive_a_trap() {
     assert_eq!(Vec::from_iter(segments), [(0, 1), (1, 2)]);
 }
 
-// GST-3, STP-6
 #[tokio::test]
 async fn started_steps_are_bounded_per_segment() {
     WatGuest { run: "(loop $again (call $get) (br $again)) unreachable", ..GUEST }
@@ -142,7 +138,6 @@ async fn started_steps_are_bounded_per_segment() {
     assert_eq!(completed(ended(segment).unwrap()).steps, 3);
 }
 
-// GST-3
 #[tokio::test]
 async fn unreadable_step_fails_without_a_backtrace() {
     // The length of the step's destination is at 272.
@@ -156,7 +151,6 @@ async fn unreadable_step_fails_without_a_backtrace() {
         .await;
 }
 
-// GST-3, GST-4
 #[tokio::test]
 async fn withdrawals_are_checked_and_bounded() {
     WatGuest { run: "(call $get) (call $withdraw (i32.const 1)) unreachable", ..GUEST }
@@ -170,7 +164,6 @@ async fn withdrawals_are_checked_and_bounded() {
         .await;
 }
 
-// SLP-2
 #[tokio::test]
 async fn timer_takes_a_handle_only_if_it_fires() {
     let run = "(call $get) (call $next (i32.const 1) (i64.const -1) (i32.const 512))
@@ -183,7 +176,6 @@ async fn timer_takes_a_handle_only_if_it_fires() {
     }
 }
 
-// GST-4
 #[tokio::test]
 async fn waiting_without_a_step_fails() {
     WatGuest { run: "(call $wait) unreachable", ..GUEST }
@@ -191,7 +183,6 @@ async fn waiting_without_a_step_fails() {
         .await;
 }
 
-// GST-4
 #[tokio::test]
 async fn steps_outside_run_fail() {
     for prepare in ["(call $get) unreachable", "(call $wait) unreachable"] {

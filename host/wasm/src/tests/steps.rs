@@ -130,7 +130,6 @@ fn call(path: &str) -> Value {
     json!({ "call": { "path": path } })
 }
 
-// GST-5
 #[tokio::test]
 async fn flow_resumes_with_the_same_clock_and_randomness() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -143,7 +142,7 @@ async fn flow_resumes_with_the_same_clock_and_randomness() {
     assert_eq!((output.state, output.steps), (StateChange::Set(r#""1""#.into()), 3));
 }
 
-// STP-12
+/// The journal records the order of completions before anything that depends on that order takes effect.
 #[tokio::test]
 async fn race_goes_to_the_first_completion_on_every_replay() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -161,7 +160,6 @@ async fn race_goes_to_the_first_completion_on_every_replay() {
     assert_eq!(completed(resident.unwrap()).note.unwrap(), r#"["200 b","200 c","200 d"]"#);
 }
 
-// STP-12
 #[tokio::test]
 async fn pool_starts_a_step_for_each_completion() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -176,7 +174,7 @@ async fn pool_starts_a_step_for_each_completion() {
     assert_eq!(completed(outcome(&run).unwrap()).note.unwrap(), r#"["200 b","200 c","200 a","200 d"]"#);
 }
 
-// STP-13
+/// The cost of a resident run, and that of one replay or journal replay, is linear in the number of steps.
 #[tokio::test]
 async fn fuel_and_memory_per_step_are_constant() {
     const STEPS: u32 = 1_000;
@@ -196,7 +194,6 @@ async fn fuel_and_memory_per_step_are_constant() {
     assert_eq!(flow.replay().await.fuel, run.fuel);
 }
 
-// STP-11
 #[tokio::test]
 async fn parked_instances_hold_no_permit_and_free_their_slots() {
     let engine = TestEngine::with_instances(1);
@@ -219,7 +216,7 @@ async fn parked_instances_hold_no_permit_and_free_their_slots() {
     }
 }
 
-// STP-6, STP-7
+/// If a request differs from its journal entry, the execution fails with a non-determinism error that shows both.
 #[tokio::test]
 async fn divergence_fails_unless_the_journal_is_inherited() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -239,7 +236,6 @@ async fn divergence_fails_unless_the_journal_is_inherited() {
     assert_eq!(completed(shorter.run().await.unwrap()).steps, 1);
 }
 
-// STP-5
 #[tokio::test]
 async fn guest_can_retry_one_of_joined_steps() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -249,7 +245,6 @@ async fn guest_can_retry_one_of_joined_steps() {
     assert_eq!(flow.run().await, Ok(RunOutcome::RetryStep { index: 1, delay, reason }));
 }
 
-// GST-3, GST-4, STP-6, STT-1
 #[tokio::test]
 async fn steps_and_state_are_validated() {
     let limit = |manifest: &mut Manifest| (manifest.limits.journal_bytes, manifest.limits.steps) = (100, 20);
@@ -289,7 +284,6 @@ async fn steps_and_state_are_validated() {
     TestFlow::scripted(&stateless, json!(["increment"])).assert_fails("needs `[state]` in pack.toml").await;
 }
 
-// URL-2
 #[tokio::test]
 async fn errors_name_only_the_origin_of_a_url() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -311,7 +305,6 @@ async fn errors_name_only_the_origin_of_a_url() {
     }
 }
 
-// SLP-1, SIG-3
 #[tokio::test]
 async fn loser_of_a_race_is_withdrawn() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -323,7 +316,6 @@ async fn loser_of_a_race_is_withdrawn() {
     assert_eq!(run.cursor.suspension(flow.context()).0.effects, [Effect::Withdraw(1)]);
 }
 
-// GST-4, ANS-1, RUN-2
 #[tokio::test]
 async fn operations_and_results_are_validated() {
     let generation = TestEngine::start().load("scripted", |manifest| manifest.limits.response_bytes = 100).await;
@@ -350,7 +342,6 @@ async fn operations_and_results_are_validated() {
     }
 }
 
-// RUN-2
 #[tokio::test]
 async fn result_is_part_of_the_digest() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -359,7 +350,6 @@ async fn result_is_part_of_the_digest() {
     assert_ne!(output.digest(), FlowOutput { result: Some("[2]".into()), ..output.clone() }.digest());
 }
 
-// STP-6
 #[tokio::test]
 async fn divergence_describes_operations_without_their_payloads() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;

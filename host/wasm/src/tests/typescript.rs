@@ -192,7 +192,6 @@ async fn check_reads_and_effects(generation: &LoadedGeneration) {
 mod slow {
     use super::*;
 
-    // GST-1, GST-2, GST-3, GST-4, GST-5, GST-9, GST-7, GST-8, SLP-2, STP-12, STP-13
     #[tokio::test]
     #[ignore = "needs node"]
     async fn typescript_pack_has_the_whole_guest_interface() {

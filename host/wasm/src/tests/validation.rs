@@ -29,7 +29,6 @@ fn assert_import_rejected(name: &str, function: &str, expected: Expect) {
     );
 }
 
-// GST-6
 #[test]
 fn rejects_non_components() {
     assert_rejected(
@@ -49,7 +48,6 @@ fn rejects_non_components() {
     assert!(check(&corrupt, &[]).is_err());
 }
 
-// GST-4, GST-6
 #[test]
 fn unsupported_import_error_lists_alternatives() {
     assert_import_rejected(
@@ -88,7 +86,6 @@ fn unsupported_import_error_lists_alternatives() {
     );
 }
 
-// GST-6
 #[test]
 fn advice_suits_the_toolchain() {
     let producer = |name: &str| format!(r#"(@producers (processed-by "{name}" "1"))"#);
@@ -110,7 +107,6 @@ fn advice_suits_the_toolchain() {
     }
 }
 
-// GST-6
 #[test]
 fn unsupported_version_error_names_both_versions() {
     assert_rejected(
@@ -146,7 +142,6 @@ fn unsupported_version_error_names_both_versions() {
     );
 }
 
-// GST-6
 #[test]
 fn rejects_mixed_contract_versions() {
     assert_import_rejected(
@@ -166,7 +161,7 @@ fn accepts_newer_patch_version() {
     check(&component.unwrap(), &[ImportName::Clock]).unwrap();
 }
 
-// GST-4
+/// A guest can access only what its manifest declares.
 #[test]
 fn rejects_undeclared_import() {
     let component = wat::parse_str(format!(
@@ -177,7 +172,6 @@ fn rejects_undeclared_import() {
         .assert_eq(&error.to_string());
 }
 
-// GST-6
 #[test]
 fn rejects_missing_export() {
     assert_rejected(
@@ -198,7 +192,6 @@ fn rejects_missing_export() {
     );
 }
 
-// GST-6
 #[tokio::test]
 async fn rejects_export_with_wrong_type() {
     let engine = TestEngine::start();
@@ -208,7 +201,6 @@ async fn rejects_export_with_wrong_type() {
     expect!["the component is incompatible with forebay:connector@0.1.0: failed to convert function to given type: type mismatch with parameters: expected 2-tuple, found 0-tuple. Rebuild it against that version"].assert_eq(&error.to_string());
 }
 
-// GST-3
 #[tokio::test]
 async fn rejects_memory_limit_above_host_maximum() {
     let engine = TestEngine::start();
@@ -218,7 +210,6 @@ async fn rejects_memory_limit_above_host_maximum() {
     expect!["pack `hostile` requests 537919488 bytes of memory, but this host allows 536870912: lower `limits.memory_mib`, or raise the host's `memory.guest_max_mib`"].assert_eq(&error.to_string());
 }
 
-// GST-4
 #[tokio::test]
 async fn rejects_example_pack_with_undeclared_import() {
     let engine = TestEngine::start();

@@ -503,7 +503,6 @@ mod tests {
 
     use super::measure;
 
-    // SYN-2
     #[test]
     fn row_that_is_nested_too_deeply_is_unusable() {
         let nest = |levels: usize| (0..levels).fold(json!("\"[{\\"), |inner, _| Value::Array(vec![inner]));

@@ -88,7 +88,6 @@ test("a run is not found for another tenant, and stays as it is", async (t) => {
   }
 });
 
-// HLD-1
 test("each held step is resolved once, and only for the attempt that was listed", async (t) => {
   const waiting = (...steps) => ({ reason: "uncertain", held: steps.map((step) => ({ step, attempt: 2 })) });
   const items = [run("waiting", { waiting: waiting(0, 3) }), run("retrying", { waiting: { reason: "retry" } })];

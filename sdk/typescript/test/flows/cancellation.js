@@ -21,7 +21,6 @@ async function cancel(flow, { afterMs = 0, thenMs = seconds(1), flows, force } =
   return { host, run };
 }
 
-// CAN-1
 test("a loop that catches every error stops sending", async () => {
   const loops = [
     { count: 40, pause: ignore, afterMs: 45 },
@@ -37,7 +36,6 @@ test("a loop that catches every error stops sending", async () => {
   }
 });
 
-// CAN-1, CAN-3
 test("a client's retries fail at once, and the flow can compensate", async () => {
   const client = async (path) => {
     for (let attempt = 0; ; attempt++) {
@@ -61,7 +59,6 @@ test("a client's retries fail at once, and the flow can compensate", async () =>
   }
 });
 
-// CAN-1, CAN-3
 test("a cancelled run and its child compensate", async () => {
   const book = async (ctx, path) => {
     try {
@@ -77,7 +74,6 @@ test("a cancelled run and its child compensate", async () => {
   assert.deepEqual(host.runs.map((run) => run.status), ["cancelled", "cancelled"]);
 });
 
-// CAN-1
 test("a scope covers its timers, sleeps and inner scopes, and nothing that runs beside or after it", async () => {
   const flow = async (ctx) => {
     await ctx.sleep(days(1)).catch(ignore);
@@ -99,7 +95,6 @@ test("a scope covers its timers, sleeps and inner scopes, and nothing that runs 
   assert.deepEqual([run.status, paths(host), run.log[0].message], ["cancelled", "/first /inner /aborted /last", "235"]);
 });
 
-// CAN-1
 test("code that has awaited a promise of a scope is not protected beyond that scope", async () => {
   for (const shared of [() => post("/login"), () => delay(10), (ctx) => ctx.sleep(10)]) {
     const flow = async (ctx) => {
@@ -114,7 +109,6 @@ test("code that has awaited a promise of a scope is not protected beyond that sc
   }
 });
 
-// CAN-1
 test("code outside a scope is not protected by awaiting the scope's promises", async () => {
   const mail = () => post("/mail").catch(ignore);
   const listeners = [
@@ -145,7 +139,6 @@ test("code outside a scope is not protected by awaiting the scope's promises", a
   }
 });
 
-// CAN-1
 test("a scope stays protected, whatever it awaits", async () => {
   const undo = () => post("/undo");
   const listeners = [
@@ -168,7 +161,6 @@ test("a scope stays protected, whatever it awaits", async () => {
   }
 });
 
-// CAN-1, SLP-2
 test("a deadline around the whole flow does not cut its compensation short", async () => {
   const work = (ctx, signal) =>
     ctx.sleep(days(1)).finally(() =>
@@ -193,7 +185,6 @@ test("a deadline around the whole flow does not cut its compensation short", asy
   }
 });
 
-// CAN-1
 test("a scope outlasts a cancellation that arrives meanwhile, and its failure is seen", async () => {
   const transfer = (ctx) => ctx.compensate(() => post("/debit").then(() => delay(100)).then(() => post("/credit")));
   const { host, run } = await cancel(async (ctx) => void (await transfer(ctx)), { afterMs: 50 });
@@ -203,7 +194,6 @@ test("a scope outlasts a cancellation that arrives meanwhile, and its failure is
   assert.match(failed.run.error.message, /thrown/);
 });
 
-// CAN-1
 test("a cancelled run changes its output only within a scope", async () => {
   const effects = [
     (ctx) => ctx.send("mail", {}),
@@ -224,7 +214,6 @@ test("a cancelled run changes its output only within a scope", async () => {
   assert.deepEqual([run.status, run.output.messages.length], ["cancelled", 1]);
 });
 
-// CAN-1
 test("a run goes on if only its child is cancelled", async () => {
   const run = (ctx) => ctx.call("child").catch(() => delay(5).then(() => ctx.send("mail", {})));
   const host = new TestHost({ run, flows: { child: (ctx) => ctx.sleep(days(1)) } });
@@ -233,7 +222,6 @@ test("a run goes on if only its child is cancelled", async () => {
   assert.equal((await parent.finish()).messages.length, 1);
 });
 
-// CAN-1, CAN-3, SLP-2
 test("a run that is cancelled while it waits ends at once, and commits nothing", async () => {
   const flows = [
     (ctx) => delay(hours(1)).then(() => ctx.setState(1)),
@@ -249,7 +237,6 @@ test("a run that is cancelled while it waits ends at once, and commits nothing",
   }
 });
 
-// CAN-2
 test("a forced cancellation runs no code", async () => {
   const { host, run } = await cancel((ctx) => ctx.sleep(5).finally(() => ctx.compensate(() => post("/undo"))), {
     force: true,

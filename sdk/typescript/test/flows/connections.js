@@ -9,7 +9,6 @@ const NO_ROWS = { json: { rows: [], count: 1 } };
 const createHost = (connector) => new TestHost(connector).connections("mail", ["work", "home"]);
 const resultFor = async (host, connection, json = {}) => (await host.flow(event({ json }, { connection }))).result;
 
-// APP-24
 test("a request and a child can name another connection", async () => {
   const host = createHost({
     async run(ctx) {
@@ -25,7 +24,6 @@ test("a request and a child can name another connection", async () => {
   assert.deepEqual(host.requests.map(({ connection }) => connection), ["mail.2", "mail.1"]);
 });
 
-// APP-24
 test("a run of the tenant never guesses between connections", async () => {
   const host = createHost({
     async run(ctx) {
@@ -36,7 +34,6 @@ test("a run of the tenant never guesses between connections", async () => {
   assert.deepEqual(await resultFor(host), [null, "refused", "refused"]);
 });
 
-// APP-26
 test("connections share only the tenant's records", async () => {
   const host = createHost({
     async run(ctx) {
@@ -74,7 +71,6 @@ function createSyncHost() {
   });
 }
 
-// APP-31
 test("only a sync's own statements need the connection", async () => {
   const host = createSyncHost().respond("db", 200, NO_ROWS).respond("db", 200, NO_ROWS);
   await resultFor(host, "home", { action: "save", statement: "with" });
@@ -87,7 +83,6 @@ test("only a sync's own statements need the connection", async () => {
   assert.equal(host.requests.length, 2);
 });
 
-// APP-31
 test("a sync that the tenant runs uses the records of its only connection", async () => {
   const items = sync({
     name: "item",
@@ -111,7 +106,6 @@ test("a sync that the tenant runs uses the records of its only connection", asyn
   assert.equal(host.recordsOf("mail.1").size, 0);
 });
 
-// APP-31
 test("clear deletes the rows and records of one connection in pages", async () => {
   const host = createSyncHost().putRecord("item/1", {}, { connection: "work" });
   const keys = [...Array.from({ length: 251 }, (_, id) => `item/${id}`), "sync:item/gone/a", "sync:item/past/b", "own"];

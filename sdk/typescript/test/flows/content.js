@@ -12,7 +12,6 @@ async function send(options, path = "") {
   return host.requests[0];
 }
 
-// GST-8
 test("large integers are exact wherever the SDK handles JSON", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -35,7 +34,6 @@ test("large integers are exact wherever the SDK handles JSON", async () => {
   assert.equal(stringifyJson(["integer:1", { "integer:2": 3n }]), '["integer:1",{"integer:2":3}]');
 });
 
-// GST-9
 test("a flow can catch the error of a body that is nested too deeply", async () => {
   const body = "[".repeat(20_000) + "]".repeat(20_000);
   const host = new TestHost({
@@ -49,7 +47,6 @@ test("a flow can catch the error of a body that is nested too deeply", async () 
   assert.equal((await host.respond("api", 200, { body }).flow(event({ body }))).result, "caught");
 });
 
-// GST-8
 test("fields are nested with brackets, and nothing becomes [object Object]", async () => {
   const form = { metadata: { order: 7, no: null }, items: [{ at: new Date(0) }], id: [1, 2], a: { b: [true] } };
   assert.equal(
@@ -70,7 +67,6 @@ test("fields are nested with brackets, and nothing becomes [object Object]", asy
   }
 });
 
-// GST-8
 test("text is decoded by its charset, unless it is valid UTF-8", () => {
   const body = (text, encoding, charset) =>
     event({ body: Buffer.from(text, encoding), headers: { "content-type": `text/plain; charset=${charset}` } });
@@ -84,7 +80,6 @@ test("text is decoded by its charset, unless it is valid UTF-8", () => {
   assert.throws(() => event({ headers: { "content-type": "multipart/x" } }).form());
 });
 
-// GST-8
 test("text that does not decode is an error that names the cause and the remedy", () => {
   const body = (text, type) => event({ body: Buffer.from(text, "latin1"), headers: { "content-type": type } });
   const cases = [
@@ -106,7 +101,6 @@ test("text that does not decode is an error that names the cause and the remedy"
   assert.equal(body("\xef\xbba", "text/plain; charset=iso-8859-1").text(), "ï»a");
 });
 
-// GST-8
 test("only the web's own methods replace bytes that do not decode", async () => {
   const body = Buffer.from('"\xe9"', "latin1");
   const kindsOf = (payload) =>
@@ -151,7 +145,6 @@ test("every value of a repeated field can be read, and none is dropped unnoticed
   }
 });
 
-// GST-8
 test("a field of a form or query can name its charset", () => {
   const nameIn = (text, headers) => event({ body: Buffer.from(text, "latin1"), headers }).form().name;
   const latin1 = { "content-type": "application/x-www-form-urlencoded; charset=iso-8859-1" };
@@ -177,7 +170,6 @@ test("a field of a form or query can name its charset", () => {
   assert.throws(() => nameIn("name=100%"), /not URL-encoded/);
 });
 
-// FWD-4
 test("an event has the query of its request", () => {
   const headers = { "forebay-query": "customer=a+%C3%A9&flag" };
   assert.deepEqual(event({ headers }).query(), { customer: "a é", flag: "" });
@@ -192,12 +184,10 @@ test("a step error has the response, but its message does not", async () => {
   assert.deepEqual((await host.flow(event({}))).result, [400, { error: "secret" }, false]);
 });
 
-// GST-8
 test("indented JSON keeps integers exact", () => {
   assert.equal(stringifyJson({ id: 8202522731445525542n }, 1), '{\n "id": 8202522731445525542\n}');
 });
 
-// GST-8
 test("JSON.stringify writes large integers, also those that a replacer leaves", () => {
   const seen = new Set();
   const once = (_, value) => (seen.has(value) ? "again" : (seen.add(value), value));

@@ -23,7 +23,6 @@ async function observe(flow) {
 
 const ended = (paths, endedAt, others) => ({ paths, endedAt, warnings: [], note: undefined, ...others });
 
-// STP-12
 test("code that nobody awaits goes on, whatever else was raced", async () => {
   const races = [
     () => Promise.race([Promise.resolve(), delay(seconds(30))]),
@@ -39,7 +38,6 @@ test("code that nobody awaits goes on, whatever else was raced", async () => {
   }
 });
 
-// STP-12
 test("a request that has lost a race completes, and its failure is ignored", async () => {
   const host = new TestHost({ run: (ctx) => Promise.race([ctx.destination("api").get(""), ctx.sleep(1)]) });
   const run = await host.respond("api", 404, { delayMs: 5 }).begin(event({}));
@@ -48,7 +46,6 @@ test("a request that has lost a race completes, and its failure is ignored", asy
   await run.finish();
 });
 
-// STP-12
 test("a flow that throws still does what it has started", async () => {
   const cleanUps = [
     [() => get("/unlock"), "/unlock", 10],
@@ -67,7 +64,6 @@ test("a flow that throws still does what it has started", async () => {
   }
 });
 
-// STP-12
 test("code that nobody awaits goes on after a pause, and never early", async () => {
   const untilClockSays = async (ms) => {
     for (const end = Date.now() + ms; Date.now() < end; ) await delay(end - Date.now());
@@ -86,7 +82,6 @@ test("code that nobody awaits goes on after a pause, and never early", async () 
   }
 });
 
-// STP-12
 test("a call or response keeps the run open only if something follows it", async () => {
   const call = (ctx) => void ctx.call("child").then(() => get("/after"));
   assert.deepEqual(await observe(call), ended("/after", hours(1) + 10));
@@ -97,7 +92,6 @@ test("a call or response keeps the run open only if something follows it", async
   assert.deepEqual(await observe(race), ended("", 1, { warnings }));
 });
 
-// STP-12
 test("code goes on although another branch of `Promise.all` has failed", async () => {
   for (const [first, endedAt] of [[(ctx) => ctx.call("child"), hours(1)], [(ctx) => ctx.sleep(50), 50]]) {
     const failing = () => get("/a").then(assert.fail);
@@ -106,7 +100,6 @@ test("code goes on although another branch of `Promise.all` has failed", async (
   }
 });
 
-// STP-12
 test("what has only lost a race does not delay the end", async () => {
   const losers = [
     () => new Promise((_, reject) => setTimeout(reject, seconds(30), new Error("timeout"))),
@@ -121,7 +114,6 @@ test("what has only lost a race does not delay the end", async () => {
   }
 });
 
-// STP-12
 test("one warning names what is left unfinished", async () => {
   const flow = (ctx) => {
     setTimeout(get, hours(1), "/late");
@@ -134,7 +126,6 @@ test("one warning names what is left unfinished", async () => {
   assert.deepEqual(await observe(flow), ended("", 0, { warnings }));
 });
 
-// STP-12
 test("a queue behind an unreferenced timer is sent, or else named", async () => {
   const queue = (set, ms) => () => void set(get, ms, "/batch").unref();
   assert.deepEqual(await observe(queue(setTimeout, seconds(10))), ended("/batch", seconds(10) + 10));
@@ -144,7 +135,6 @@ test("a queue behind an unreferenced timer is sent, or else named", async () => 
   assert.deepEqual(await observe(() => void (AbortSignal.timeout(5).onabort = () => get("/late"))), ended("", 0));
 });
 
-// STP-12
 test("a timer that keeps setting itself does not keep the run open", async () => {
   const idle = () => void setTimeout(idle, 1);
   assert.deepEqual(await observe(idle), ended("", 0, { warnings: ["a timer of 1 ms"] }));
@@ -153,7 +143,6 @@ test("a timer that keeps setting itself does not keep the run open", async () =>
   assert.deepEqual(await observe(beat), ended("/beat /beat", minutes(4) + 20, { warnings }));
 });
 
-// STP-12
 test("an error in code that nobody awaits fails the run", async () => {
   const fail = () => assert.fail("thrown");
   for (const start of [() => setTimeout(fail, 1), () => get("/a").then(fail), () => delay(1).then(fail)]) {

@@ -25,7 +25,6 @@ async function client(path, body) {
   }
 }
 
-// GST-7
 test("fetch resolves with any status, and drops the headers of the connection", async () => {
   const host = new TestHost({
     async run() {
@@ -89,7 +88,6 @@ function commonCalls() {
   return [...inits.map((init) => [`${API}/a`, init]), [`${API}/é \ud800?a=b#c`], [`${API}/a/../b`]];
 }
 
-// GST-7
 test("the common path of fetch sends and throws what the general one does", async () => {
   async function trace(toInput) {
     const host = new TestHost({
@@ -135,7 +133,6 @@ test("fetch honours its options", async () => {
   await assert.rejects(fetch(API), /only in a flow/);
 });
 
-// GST-7
 test("a failed step is the cause of a TypeError, and stays permanent when it is wrapped", async () => {
   const run = () => fetch(API).catch((error) => [error.name, error.message, error.cause.code]);
   const caught = await resultOf(new TestHost({ run }).respond("api", "failed"));
@@ -145,7 +142,6 @@ test("a failed step is the cause of a TypeError, and stays permanent when it is 
   await assert.rejects(resultOf(host), { class: "rejected" });
 });
 
-// GST-7
 test("a stored body is passed on without being read", async () => {
   const put = (body) => fetch(`${API}/copy`, { method: "PUT", body });
   const host = new TestHost({

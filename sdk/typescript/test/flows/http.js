@@ -14,7 +14,6 @@ async function read(request) {
   return [response.statusCode, response.headers["x-id"], Buffer.concat(await response.toArray()).toString()];
 }
 
-// GST-9
 test("a request of node:https is a step", async () => {
   const host = new TestHost({
     run() {

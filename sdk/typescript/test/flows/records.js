@@ -6,7 +6,6 @@ import { TestHost, event, test } from "../harness.js";
 
 const resultOf = async (host) => (await host.flow(event({}))).result;
 
-// REC-1
 test("a sync with an entry for each of 2,000 contacts posts each once", async () => {
   const ids = Array.from({ length: 2_000 }, (_, id) => `contact/${id}`);
   const host = new TestHost({
@@ -25,7 +24,6 @@ test("a sync with an entry for each of 2,000 contacts posts each once", async ()
   assert.deepEqual([host.requests.length, host.records.size], [2, 2_000]);
 });
 
-// REC-1
 test("records are read, listed in pages and deleted", async () => {
   const host = new TestHost({
     async run({ records }) {
@@ -44,7 +42,6 @@ test("records are read, listed in pages and deleted", async () => {
   assert.deepEqual(await resultOf(host), [["a/1", "a/\uffff"], ["a/😀"]]);
 });
 
-// REC-1
 test("a conflict changes nothing, and names its keys only in a property", async () => {
   const host = new TestHost({
     async run({ records }) {
@@ -66,7 +63,6 @@ test("a conflict changes nothing, and names its keys only in a property", async 
   assert.deepEqual([...host.records], [["secret", 2]]);
 });
 
-// REC-1
 test("an invalid call throws without a step", async () => {
   const calls = [
     ...["", "é".repeat(257), "a\0", "\ud83d", undefined].map((key) => (records) => records.get(key)),
@@ -81,7 +77,6 @@ test("an invalid call throws without a step", async () => {
   }
 });
 
-// REC-3
 test("a sweep makes a mass deletion only if that is confirmed", async () => {
   async function run({ records, event }) {
     const { kept, confirmDeletions } = event.json();
@@ -103,7 +98,6 @@ test("a sweep makes a mass deletion only if that is confirmed", async () => {
   }
 });
 
-// GST-8
 test("`setState` throws if the state cannot be stored, and keeps the previous one", async () => {
   const run = (ctx) => {
     ctx.setState("x".repeat(1_022));

@@ -10,7 +10,6 @@ const API = "https://api.test";
 const paths = (host) => host.requests.map((request) => request.path);
 const resultOf = async (host) => (await host.flow(event({}))).result;
 
-// STP-15
 test("a write that is aborted during an outage is not sent again", async () => {
   const puts = [
     (_, body, signal) => fetch(API, { method: "PUT", body, signal }),
@@ -37,7 +36,6 @@ test("a write that is aborted during an outage is not sent again", async () => {
   }
 });
 
-// STP-15
 test("a request whose signal is aborted before the flow waits is not sent", async () => {
   const host = new TestHost({
     run(ctx) {
@@ -52,7 +50,6 @@ test("a request whose signal is aborted before the flow waits is not sent", asyn
   assert.deepEqual([await resultOf(host), paths(host)], [["reason", "reason", "reason"], []]);
 });
 
-// STP-5
 test("the host learns which statuses the flow wants, and how long to retry", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -68,7 +65,6 @@ test("the host learns which statuses the flow wants, and how long to retry", asy
   assert.deepEqual(await resultOf(host), [401, 503, 501, 507]);
 });
 
-// STP-5
 test("the options for retries are checked", async () => {
   for (const options of [{ attempts: 0 }, { attempts: 1.5 }, { retryTime: NaN }, { allow: [42] }]) {
     const message = new RegExp(`^\`${Object.keys(options)}\` must`);
@@ -78,7 +74,6 @@ test("the options for retries are checked", async () => {
   }
 });
 
-// STP-4
 test("a stream with an error is requested again, and the write before it is not", async () => {
   const read = async (response) => Buffer.concat(await Array.fromAsync(response.body)).toString();
   // The long stream is read with pauses, which are steps.
@@ -101,7 +96,6 @@ test("a stream with an error is requested again, and the write before it is not"
   }
 });
 
-// STP-4
 test("concurrent chains advance separately, and a retry repeats only its step", async () => {
   const chain = async (api, n) => {
     const response = await api.get("/first", { query: { n } });
@@ -114,7 +108,6 @@ test("concurrent chains advance separately, and a retry repeats only its step", 
   assert.deepEqual(paths(host), ["/first?n=0", "/first?n=1", "/second?q=a%26b", "/first?n=1", "/second?q=c"]);
 });
 
-// STP-4
 test("only a recorded response that no step has followed can be retried", async () => {
   const retry = async (choose) => {
     const run = async () => Promise.reject(Failure.retryRequest("no", { response: await choose() }));

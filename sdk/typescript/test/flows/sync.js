@@ -28,7 +28,6 @@ function createHost(overrides) {
   return { host, run, name: () => host.records.get("item/1")?.name };
 }
 
-// SYN-3
 test("versions are compared as numbers and times", async () => {
   const { host, run } = createHost();
   const pairs = [
@@ -45,7 +44,6 @@ test("versions are compared as numbers and times", async () => {
   assert.deepEqual(pairs.map((_, id) => host.records.get(`item/${id}`).name), pairs.map(() => "new"));
 });
 
-// SYN-3
 test("a lower version is a lagging listing at first, and later the truth", async () => {
   const { host, run, name } = createHost();
   const list = [{ id: 1, version: 1, name: "old" }];
@@ -58,7 +56,6 @@ test("a lower version is a lagging listing at first, and later the truth", async
   assert.equal(name(), "old");
 });
 
-// SYN-3
 test("a deletion keeps out late webhooks, however late", async () => {
   const { host, run, name } = createHost();
   await run({ remove: { id: 1, version: 5 } });
@@ -75,7 +72,6 @@ test("a deletion keeps out late webhooks, however late", async () => {
   assert.equal(name(), "edited");
 });
 
-// SYN-4
 test("a mass deletion needs confirmation", async () => {
   const items = (count, first = 0) => Array.from({ length: count }, (_, index) => ({ id: first + index }));
   for (const [before, list, missing, isMass] of [
@@ -99,7 +95,6 @@ test("a mass deletion needs confirmation", async () => {
   }
 });
 
-// SYN-2, SYN-4
 test("a record that is listed without its key keeps its row", async () => {
   const items = Array.from({ length: 20 }, (_, id) => ({ id }));
   for (const keyless of [{}, { id: null }, { id: "" }, { id: {} }]) {
@@ -117,7 +112,6 @@ test("a record that is listed without its key keeps its row", async () => {
   assert.equal((await run({ list: [{ id: "k".repeat(600) }, ...items.slice(1)] })).deleted, 1);
 });
 
-// SYN-2
 test("values that are no keys stop only their records", async () => {
   const { host, run } = createHost({ key: (item) => (item.id === "rounded" ? 2 ** 60 : item.id) });
   const ids = [0, 2n ** 60n, "rounded", {}, "\ud83d", undefined];
@@ -126,7 +120,6 @@ test("values that are no keys stop only their records", async () => {
   assert.deepEqual(host.records.get(`item/${2n ** 60n}`), { name: null });
 });
 
-// SYN-2
 test("a row that is nested too deeply stops only its record", async () => {
   const { host, run } = createHost({
     // The row itself is the first level.
@@ -139,7 +132,6 @@ test("a row that is nested too deeply stops only its record", async () => {
   assert.deepEqual([saved, reasons], [2, ["101", "300", "1000"].map((key) => ({ key, reason }))]);
 });
 
-// SYN-2
 test("an error whose message is no text stops only its record", async () => {
   function row({ id }) {
     if (id === 1) throw Object.assign(new Error(), { message: undefined });
@@ -149,7 +141,6 @@ test("an error whose message is no text stops only its record", async () => {
   assert.deepEqual([saved, skipped], [1, 1]);
 });
 
-// SYN-2
 test("a fault of the author fails the round", async () => {
   const list = Array.from({ length: 10 }, (_, id) => ({ id }));
   await assert.rejects(createHost({ row: (item) => item.absent.name }).run({ list }), /skipped all of its 10 records/);
@@ -158,7 +149,6 @@ test("a fault of the author fails the round", async () => {
   await assert.rejects(run({ list }), /422/);
 });
 
-// SYN-1
 test("a cursor that repeats fails the round", async () => {
   // Each page has other keys, so only the cursor shows the cycle.
   for (const next of [() => 1, (cursor = 0) => (cursor < 5 ? cursor + 1 : 3)]) {
@@ -167,7 +157,6 @@ test("a cursor that repeats fails the round", async () => {
   }
 });
 
-// SYN-4
 test("a total that is no count fails the round, and deletes nothing", async () => {
   const hostWith = (total) => createHost({ page: async () => ({ records: [{ id: 2 }], total }) });
   for (const total of ["5", "", NaN, Infinity, -1, 0.5, true, { value: 5 }]) {
@@ -179,7 +168,6 @@ test("a total that is no count fails the round, and deletes nothing", async () =
   for (const total of [undefined, null, 1]) assert.equal((await hostWith(total).run({})).complete, true);
 });
 
-// SYN-3
 test("a version that cannot be compared is reported, and undoes no edit", async () => {
   for (const unusable of [NaN, new Date(NaN), "v1", "2027-13-45", true, { value: 1 }]) {
     const { host, run, name } = createHost({ version: (item) => item.version ?? unusable });
@@ -192,7 +180,6 @@ test("a version that cannot be compared is reported, and undoes no edit", async 
   }
 });
 
-// RPT-3
 test("a round reports its progress after each page", async () => {
   async function page(ctx, cursor = 0) {
     await ctx.sleep(hours(1));

@@ -21,7 +21,6 @@ function respondSlowly(host) {
   return host;
 }
 
-// SLP-2
 test("timers fire in order, and only delays take a step", async () => {
   const flow = async (ctx) => {
     const seen = [];
@@ -39,7 +38,6 @@ test("timers fire in order, and only delays take a step", async () => {
   assert.deepEqual(await measure(flow), ["immediate@0 zero@0 job@10 second@10 tick@15 late@20 tick@30", 5]);
 });
 
-// SLP-2
 test("a timeout neither sees an outage nor takes a step", async () => {
   const flow = async (ctx) => {
     const controller = new AbortController();
@@ -56,7 +54,6 @@ test("a timeout neither sees an outage nor takes a step", async () => {
   assert.deepEqual(await measure(flow, prepare), [[200, false], 2]);
 });
 
-// SLP-2
 test("a timeout ends a slow call on time", async () => {
   const abortAfter = (ms, controller = new AbortController()) => {
     setTimeout(() => controller.abort(), ms);
@@ -75,7 +72,6 @@ test("a timeout ends a slow call on time", async () => {
   }
 });
 
-// SLP-2
 test("a fallback that starts after a delay beats a slow call", async () => {
   const get = async (path) => (await fetch(API + path)).text();
   const races = [
@@ -91,7 +87,6 @@ test("a fallback that starts after a delay beats a slow call", async () => {
   }
 });
 
-// SLP-2
 test("the time of requests in a row adds up, also for a signal that nothing listens to", async () => {
   const flow = (hasInterval) => async () => {
     const signal = AbortSignal.timeout(500);
@@ -106,7 +101,6 @@ test("the time of requests in a row adds up, also for a signal that nothing list
   assert.deepEqual(await measure(flow(true), respondSlowly), [[2, 4], 6]);
 });
 
-// SLP-2
 test("a timeout that is listened to again keeps its time", async () => {
   const flow = async (ctx) => {
     const signal = AbortSignal.any([AbortSignal.timeout(700)]);
@@ -117,7 +111,6 @@ test("a timeout that is listened to again keeps its time", async () => {
   assert.deepEqual(await measure(flow, respondSlowly), [700, 4]);
 });
 
-// SLP-2
 test("a timer fires during a wait, unless it is an unreferenced interval", async () => {
   const flow = async (ctx) => {
     setInterval(() => {}, minutes(1)).unref();

@@ -11,7 +11,6 @@ class Private {
   #amount = 1;
 }
 
-// GST-8
 test("a value that JSON would lose is refused wherever it leaves the flow", async () => {
   const exits = {
     result: (_, value) => value,
@@ -42,7 +41,6 @@ test("a URL omits the port 443 only for HTTPS", () => {
   assert.equal(withPort("http://a.test/b"), "http://a.test:443/b");
 });
 
-// GST-8
 test("other values survive a child", async () => {
   const instance = Object.assign(new Private(), { name: "public" });
   const input = ["\ud83d", new URL(API), instance, Object.create(null), { absent: undefined }, undefined, 2n ** 60n];
@@ -50,7 +48,6 @@ test("other values survive a child", async () => {
   assert.deepEqual(await resultOf(host), ["\ud83d", `${API}/`, { name: "public" }, {}, {}, null, 2n ** 60n]);
 });
 
-// GST-8, HTP-8
 test("a flow reads each cookie, and sends repeated headers", async () => {
   const cookies = ["a=1; Expires=Thu, 01 Jan 2099 00:00:00 GMT", "b=2"];
   const host = new TestHost({
@@ -68,7 +65,6 @@ test("a flow reads each cookie, and sends repeated headers", async () => {
   assert.deepEqual(host.requests.slice(0, 2).map((request) => request.headerValues("x-n")), [["1", "2"], ["1", "2"]]);
 });
 
-// DST-4
 test("a statement gets what JSON cannot hold with a tag", async () => {
   const id = 2n ** 53n + 1n;
   const values = { id, none: undefined, rounded: [2 ** 53, NaN], bytes: Uint8Array.of(0, 255), at: new Date(0) };
@@ -85,7 +81,6 @@ test("a statement gets what JSON cannot hold with a tag", async () => {
   assert.deepEqual(Object.keys(second.at), ["forebay:invalid"]);
 });
 
-// DST-12
 test("a refusal's reason is in the failure, and the server's message is not", async () => {
   const json = { code: "23505", row: 0, reason: "statement `put`, row 0: why", message: "secret" };
   const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", { id: 1 }) });

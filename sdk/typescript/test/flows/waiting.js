@@ -14,7 +14,6 @@ function withResponses(host, ...delays) {
   return host;
 }
 
-// SLP-1
 test("a sleep lasts for a duration or until a time", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -78,7 +77,6 @@ test("the test host refuses a delay that is not a number", async () => {
   assert.throws(() => host.signal("x", "k", { delayMs: [] }), /number of milliseconds/);
 });
 
-// SIG-2, SIG-3
 test("a wait gets an early signal, a late one or its timeout", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -98,7 +96,6 @@ test("a missing key or signal is an error", async () => {
   await assert.rejects(resultOf(new TestHost({ run: (ctx) => ctx.waitFor("x", "k") })), /the signal `x` with the key `k`/);
 });
 
-// SIG-3
 test("the waits of earlier rounds do not swallow a signal", async () => {
   const shapes = [
     (wait) => wait,
@@ -128,7 +125,6 @@ test("the waits of earlier rounds do not swallow a signal", async () => {
   }
 });
 
-// SIG-3
 test("a wait that nobody reads leaves its signal, until it is read", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -142,7 +138,6 @@ test("a wait that nobody reads leaves its signal, until it is read", async () =>
   assert.deepEqual(await resultOf(host), ["k", "late"]);
 });
 
-// SIG-3
 test("a function that has lost a race consumes no signal, until it is awaited again", async () => {
   const races = [
     (ctx, entrant) => Promise.race([entrant, ctx.sleep(minutes(1))]),
@@ -166,7 +161,6 @@ test("a function that has lost a race consumes no signal, until it is awaited ag
   }
 });
 
-// SIG-3
 test("a function keeps waiting in the background, and after a failure of `Promise.all`", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -183,7 +177,6 @@ test("a function keeps waiting in the background, and after a failure of `Promis
   assert.deepEqual(await resultOf(host), ["a", "b", "c"]);
 });
 
-// SLP-1, SIG-3
 test("a loser that is used again keeps its deadline", async () => {
   for (const create of [(ctx) => ctx.sleep(hours(5)), (ctx) => ctx.waitFor("never", "", { timeout: hours(5) })]) {
     const host = new TestHost({
@@ -198,7 +191,6 @@ test("a loser that is used again keeps its deadline", async () => {
   }
 });
 
-// SIG-3
 test("a loser keeps waiting if it has another listener, and otherwise leaves its signal", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -213,14 +205,12 @@ test("a loser keeps waiting if it has another listener, and otherwise leaves its
   assert.deepEqual(host.signals.map((signal) => signal.key), ["unheard"]);
 });
 
-// SIG-3
 test("a wait that loses with a signal in hand gives it back", async () => {
   const host = new TestHost({ run: (ctx) => Promise.race([ctx.waitFor("x", 1), ctx.waitFor("x", 2)]) });
   await host.signal("x", 1).signal("x", 2).flow(event({}));
   assert.deepEqual(host.signals.map((signal) => signal.key), ["2"]);
 });
 
-// SIG-1
 test("signals of different names come in the order of their arrival", async () => {
   const order = async (names, early, prepare = () => {}) => {
     const host = new TestHost({
@@ -241,7 +231,6 @@ test("signals of different names come in the order of their arrival", async () =
   assert.equal(await order(["a", "b"], ["b1", "b2", "a1"], late), "b1 b2 a1 a2");
 });
 
-// GST-5
 test("a run that has queued sees the real time", async () => {
   const waits = [
     (ctx, at) => ctx.sleep(at - Date.now()),
@@ -261,7 +250,6 @@ test("a run that has queued sees the real time", async () => {
   }
 });
 
-// CHD-4
 test("a flow continues in a new execution any number of times, and its caller gets the last result", async () => {
   const page = (ctx) => (ctx.event.json() < 25 ? ctx.continueAs("page", ctx.event.json() + 1) : "last");
   const host = new TestHost({ run: (ctx) => ctx.call("page", 1), flows: { page } });
@@ -269,7 +257,6 @@ test("a flow continues in a new execution any number of times, and its caller ge
   assert.equal((await host.flow(event({ json: 1 }, { trigger: "start", route: "page" }))).result, "last");
 });
 
-// CHD-4
 test("a successor keeps its turn and gets the state, and a cancellation follows it", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -288,7 +275,6 @@ test("a successor keeps its turn and gets the state, and a cancellation follows 
   assert.equal(second.status, "succeeded");
 });
 
-// SIG-4
 test("a callback URL accepts one request", async () => {
   const host = new TestHost({ run: async (ctx) => (await (await ctx.callback()).wait()).text() });
   const run = await host.begin(event({}));
@@ -297,7 +283,6 @@ test("a callback URL accepts one request", async () => {
   assert.equal((await run.finish()).result, "ready");
 });
 
-// CHD-1
 test("children return results and exchange signals with their parent", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -313,7 +298,6 @@ test("children return results and exchange signals with their parent", async () 
   assert.deepEqual(await resultOf(host), [host.runs[1].id, [4, 9], "hello"]);
 });
 
-// CHD-2, CHD-3
 test("a failed or refused child is a permanent failure", async () => {
   const flows = {
     fail: () => Promise.reject(Failure.reject("no")),
@@ -328,7 +312,6 @@ test("a failed or refused child is a permanent failure", async () => {
   await assert.rejects(start("missing"), /does not list `missing`/);
 });
 
-// RUN-2
 test("the result is JSON, without the bodies of responses", async () => {
   const result = (run) => resultOf(withResponses(new TestHost({ run }), 0));
   assert.equal(await result(() => new Date(0)), "1970-01-01T00:00:00.000Z");
@@ -339,7 +322,6 @@ test("the result is JSON, without the bodies of responses", async () => {
   await assert.rejects(result(() => cycle), { class: "rejected" });
 });
 
-// ANS-1
 test("a response need not be awaited, even by a flow that fails", async () => {
   for (const status of ["succeeded", "failed"]) {
     const host = new TestHost({
@@ -364,7 +346,6 @@ test("a rejection fails the flow unless it is handled by the end", async () => {
   await assert.rejects(host.flow(event({ json: false })), /status 404/);
 });
 
-// RPT-1
 test("progress is no step, and stays with the run and its ID", async () => {
   const host = new TestHost({
     async run(ctx) {

@@ -2,7 +2,7 @@
 //!
 //! The test's cancellable run makes step 0 and awaits a child, whose successor makes step 1 and sleeps for longer than
 //! any test. When they are cancelled, each undoes its own step with a further request. A step that has reached the
-//! test's receiver was durable, so its run cannot end without compensating (CAN-1, CAN-3). A step that has not arrived
+//! test's receiver was durable, so its run cannot end without compensating. A step that has not arrived
 //! may be undone too, because its run cannot know whether it did.
 
 use super::{Checker, Violation};

@@ -96,7 +96,7 @@ impl Checker {
     }
 
     fn check_round(&mut self, request: &FamilyRequest, predecessor: u64, since: usize) {
-        // No operator acknowledges a rewind in this test, so after one, chains may stay on their old release (GEN-2).
+        // No operator acknowledges a rewind in this test, so after one, chains may stay on their old release.
         if self.rollbacks > 0 {
             return;
         }

@@ -3,9 +3,9 @@
 //! A *canary* is a test client whose tenant and APIs no fault is aimed at. The *registered bounds* are the longest
 //! waits that `docs/reference/envelope.md` allows.
 //!
-//! - **Bystanders go on (PRG-1).** A canary never stands still for longer than the registered bounds, apart from the
+//! - **Bystanders go on.** A canary never stands still for longer than the registered bounds, apart from the
 //!   time that a fault [excuses](super::excuses).
-//! - **Trouble ends when its cause does (PRG-2).** An outage of up to an hour fails no run, and the work that has
+//! - **Trouble ends when its cause does.** An outage of up to an hour fails no run, and the work that has
 //!   waited for its end is soon tried again. A request that was accepted is repeated only if a fault explains it.
 
 use std::collections::BTreeMap;
@@ -57,7 +57,7 @@ impl Downtime {
         let Some(end) = self.end else { return i64::MAX };
         let wait_ms = RETRY_MS_MIN.max((end - self.start) / 10);
         match self.trouble {
-            // The host knows when a key is replaced (CRD-23).
+            // The host knows when a key is replaced.
             Trouble::BadKey => end + RETRY_MS_MIN,
             // An attempt or a probe may just have begun to hang.
             Trouble::Hang | Trouble::Mixture => end + ATTEMPT_MS + wait_ms,

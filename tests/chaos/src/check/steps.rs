@@ -103,7 +103,7 @@ impl Checker {
         seq > id.seq && at > since + IN_TRANSIT_MS && !self.progress.lost.contains(id)
     }
 
-    /// Checks that a step has timed out if and only if it hung (SLP-2).
+    /// Checks that a step has timed out if and only if it hung.
     fn check_timeout(&mut self, (step, answer): Answer, operation: &Operation, at: i64) {
         let id = &operation.id;
         let stage = operation.stages[operation.steps()[step]];

@@ -1,4 +1,4 @@
-//! Tests of the checker itself. Each writes a short history by hand, and asserts what the checker finds in it.
+//! Tests of the checker itself. Each scripts a short history, and asserts what the checker finds in it.
 
 mod progress;
 
@@ -9,7 +9,7 @@ use crate::history::{Engine, Fault, HANG_MS, Loss, TIMED_OUT, Timer};
 
 const OK: Response = Response::Accepted(7);
 
-/// Builds a history by hand. Operations belong to the stream that was named last.
+/// Builds a scripted history. Operations belong to the stream that was named last.
 #[derive(Clone)]
 struct Script {
     records: Vec<Record>,
@@ -323,13 +323,11 @@ fn cancelled_run_undoes_the_steps_that_arrived() {
     reserved().cut().cancel_run().lose(&[], &[], &[]).assert(&[Lost]);
 }
 
-// CAN-1
 #[test]
 fn cancelled_run_sends_nothing_but_its_compensation() {
     start().cancellable().cancel_run().accept(0, Cause::Step(2)).assert(&[SentAfterCancel]);
 }
 
-// STP-12
 #[test]
 fn run_ends_after_the_loser_of_its_race() {
     let won = || start().stages(&[Race]).step(1, &[], 7);
@@ -338,7 +336,6 @@ fn run_ends_after_the_loser_of_its_race() {
     won().step(0, &[], 8).assert(&[Lost]);
 }
 
-// SLP-2
 #[test]
 fn timeout_fires_only_if_one_attempt_is_slow() {
     let timed_out = [(0, TIMED_OUT)];
@@ -355,7 +352,6 @@ fn timeout_fires_only_if_one_attempt_is_slow() {
     assert_eq!([ended_hangs(HANG_MS - 1), ended_hangs(HANG_MS)], [1, 0]);
 }
 
-// STP-15
 #[test]
 fn aborted_request_does_not_arrive_after_a_request_of_the_next_run() {
     let aborted = || start().stages(&[Abort]).step(0, &[], 7).end(&[(0, 7)]).flow(1);
@@ -366,7 +362,6 @@ fn aborted_request_does_not_arrive_after_a_request_of_the_next_run() {
     aborted().receive(1, OK).at(100).heal(FaultKind::Pause).step(1, &[], 8).assert(&[]);
 }
 
-// CHD-4
 #[test]
 fn successor_runs_once_and_keeps_its_place_in_the_lane() {
     let next = |operation: &mut Operation| operation.stages = vec![Single];
@@ -385,7 +380,6 @@ fn successor_runs_once_and_keeps_its_place_in_the_lane() {
     finish(twice.accept(1, Cause::Step(0))).assert(&[Duplicated]);
 }
 
-// REC-1
 #[test]
 fn counter_takes_each_value_once_unless_a_failover_lost_it() {
     let again = |script: Script| script.receive_with(2, Cause::Increment, |receipt| receipt.key = "other".to_owned());

@@ -121,10 +121,10 @@ impl<'a> Operator<'a> {
         Ok(family)
     }
 
-    /// Cancels a dormant family, once its finished runs have expired (RET-6).
+    /// Cancels a dormant family, once its finished runs have expired.
     pub(super) async fn cancel_dormant(&mut self, family: &Family) -> anyhow::Result<()> {
         let runs = self.inspect(family).await?;
-        ensure!(runs.descendants > 0 && runs.unfinished > runs.descendants, "sleeping runs are gone: {runs:?} (RET-6)");
+        ensure!(runs.descendants > 0 && runs.unfinished > runs.descendants, "sleeping runs are gone: {runs:?}");
         self.client.driver.count(PRUNED_FAMILIES, (u64::from(runs.rounds) <= DORMANT_ROUND).into());
         self.cancel(family).await
     }
@@ -182,7 +182,7 @@ impl<'a> Operator<'a> {
         driver.history.record(Entry::Deployed { was_retried });
         if response.status.is_success() {
             let report = response.json()?;
-            ensure!(report["would_repeat"] == 0, "a run that can move was left: {report} (GEN-3, STP-18)");
+            ensure!(report["would_repeat"] == 0, "a run that can move was left: {report}");
             driver.count(REPEATED_READS, report["replayed"].as_u64().context("no count")?.try_into()?);
         }
         Ok(())
@@ -194,7 +194,7 @@ impl<'a> Operator<'a> {
         let uses_key = self.rng.random();
         let run = if uses_key {
             let Family { first_run: found, latest_run, .. } = self.start(*number, *last_round).await?;
-            ensure!(found == *first_run, "the start key of {first_run} has led to {found} (RET-6)");
+            ensure!(found == *first_run, "the start key of {first_run} has led to {found}");
             latest_run
         } else {
             first_run.clone()
@@ -202,7 +202,7 @@ impl<'a> Operator<'a> {
         let path = format!("runs/{run}/cancel?force={}", self.rng.random::<bool>());
         self.client.call(api(Method::POST, &path, &json!({}))?, &[200]).await?;
         let ended = self.watch(family, |runs| runs.unfinished == 0).await;
-        ended.with_context(|| format!("waiting for the end of the family of {first_run} (CAN-3)"))?;
+        ended.with_context(|| format!("waiting for the end of the family of {first_run}"))?;
         self.client.driver.count(if uses_key { CANCELLED_BY_KEY } else { CANCELLED_BY_ID }, 1);
         Ok(())
     }
@@ -219,7 +219,7 @@ impl<'a> Operator<'a> {
 
     async fn await_round(&self, family: &Family, round: u64) -> anyhow::Result<()> {
         let arrived = self.watch(family, |_| self.rounds(family) > round).await;
-        arrived.with_context(|| format!("waiting for round {round} of {} (CHD-4)", family.first_run))
+        arrived.with_context(|| format!("waiting for round {round} of {}", family.first_run))
     }
 
     /// Keeps inspecting a family until `condition` holds.
@@ -237,9 +237,9 @@ impl<'a> Operator<'a> {
     async fn inspect(&self, Family { first_run, .. }: &Family) -> anyhow::Result<FamilyRuns> {
         self.simulation.wait_until_started().await;
         let runs = self.simulation.monitor.with_database(|database| database.family(first_run))?;
-        ensure!(runs.rounds > 0, "the chain of {first_run} is gone (RET-6)");
-        ensure!(runs.failure.is_none(), "a run in the family of {first_run} has failed: {runs:?} (GEN-4)");
-        ensure!(runs.descendants <= DESCENDANTS_MAX, "the family of {first_run} is too large: {runs:?} (CHD-2)");
+        ensure!(runs.rounds > 0, "the chain of {first_run} is gone");
+        ensure!(runs.failure.is_none(), "a run in the family of {first_run} has failed: {runs:?}");
+        ensure!(runs.descendants <= DESCENDANTS_MAX, "the family of {first_run} is too large: {runs:?}");
         if runs.descendants == DESCENDANTS_MAX {
             self.client.driver.count(FULL_FAMILIES, 1);
         }

@@ -74,7 +74,7 @@ pub(super) const TARGETS: [&str; 10] = [
 const TARGET_TIMEOUT: Duration = Duration::from_secs(1);
 /// Duration of some pauses, and of some runs of failed commits. It exceeds every lease.
 const LONG_FAULT_MS: u64 = 25_000;
-/// The sizes of a clock's steps. The host follows the smallest, and must ignore the others (TL-14).
+/// The sizes of a clock's steps. The host follows the smallest, and must ignore the others.
 const STEPS_MS: [Range<i64>; 3] = [1..1_900, 2_100..8_000, 8_000..400 * 86_400_000];
 /// Time for which a silent receiver holds its responses back. It exceeds the deadline of messages.
 const SILENT_FOR: Duration = Duration::from_secs(8);

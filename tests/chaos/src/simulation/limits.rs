@@ -1,4 +1,4 @@
-//! Checks that the simulated host keeps the concurrency limits of `docs/contract.md`.
+//! Checks that the simulated host keeps its concurrency limits.
 //!
 //! The `monitor` calls `check` whenever the host begins to use a limited resource, with all that is in use then.
 
@@ -23,7 +23,7 @@ pub(super) fn check<'a>(limits: &Limits, new: &Usage, all: impl Iterator<Item = 
         Usage::Webhook { .. } => {
             let tenants =
                 all.filter_map(|usage| if let Usage::Webhook { tenant } = usage { Some(tenant) } else { None });
-            shared("webhooks wait for the store (ADM-1)", tenants.collect(), limits.requests)
+            shared("webhooks wait for the store", tenants.collect(), limits.requests)
         }
         Usage::Guest { pack, is_bulk, .. } => {
             let guests = all.filter_map(|usage| match usage {
@@ -42,9 +42,9 @@ pub(super) fn check<'a>(limits: &Limits, new: &Usage, all: impl Iterator<Item = 
             if DESTINATIONS.contains(&(destination, "none")) {
                 let count = attempts.iter().filter(|lane| **lane == (tenant, destination)).count();
                 let limit = limits.in_flight_per_lane.unwrap_or(limits.in_flight / 2);
-                at_most(&format!("requests to {destination} are in flight (LAN-1, LAN-9)"), count, limit)?;
+                at_most(&format!("requests to {destination} are in flight"), count, limit)?;
             }
-            shared("requests are in flight (SHR-2)", attempts, limits.in_flight)
+            shared("requests are in flight", attempts, limits.in_flight)
         }
     }
 }
@@ -52,22 +52,22 @@ pub(super) fn check<'a>(limits: &Limits, new: &Usage, all: impl Iterator<Item = 
 /// Takes the tenant of each of the pack's guests, and whether its work is bulk.
 fn check_guests(limits: &Limits, pack: &str, is_bulk: bool, guests: Vec<(&String, bool)>) -> Result<(), String> {
     let Limits { slots, reserves_bulk, drain_budget, .. } = *limits;
-    at_most(&format!("runs of {pack} execute (SCH-6, PRS-2)"), guests.len(), drain_budget.unwrap_or(usize::MAX))?;
+    at_most(&format!("runs of {pack} execute"), guests.len(), drain_budget.unwrap_or(usize::MAX))?;
     if slots != SLOTS_DEFAULT {
-        at_most(&format!("runs of {pack} execute (SCH-6)"), guests.len(), slots)?;
+        at_most(&format!("runs of {pack} execute"), guests.len(), slots)?;
     }
-    shared(&format!("runs of {pack} execute (SCH-6)"), guests.iter().map(|(tenant, _)| tenant).collect(), slots)?;
+    shared(&format!("runs of {pack} execute"), guests.iter().map(|(tenant, _)| tenant).collect(), slots)?;
     // Only the pack `ledger` has bulk work. A quarter of its slots is reserved for the other queue class, provided that
     // enough slots remain.
     let is_reserved_for_others = pack == "ledger" && if is_bulk { slots >= 2 } else { reserves_bulk && slots >= 3 };
     let available = if is_reserved_for_others { slots - (slots / 4).max(1) } else { slots };
     let tenants = guests.iter().filter(|(_, other)| *other == is_bulk).map(|(tenant, _)| tenant);
-    shared(&format!("runs of one class of {pack} execute (QCL-6)"), tenants.collect(), available)
+    shared(&format!("runs of one class of {pack} execute"), tenants.collect(), available)
 }
 
 /// Checks a resource of which each of `holders` has one unit.
 ///
-/// The capacity may be exceeded, because a holder that arrives late still gets its guaranteed share (SHR-1). The nth
+/// The capacity may be exceeded, because a holder that arrives late still gets its guaranteed share. The nth
 /// holder is guaranteed `capacity / (2 * n)` units, and at least one.
 fn shared<T: Ord>(what: &str, holders: Vec<T>, capacity: usize) -> Result<(), String> {
     let guarantees = (2..=BTreeSet::from_iter(&holders).len()).map(|nth| (capacity / (2 * nth)).max(1));

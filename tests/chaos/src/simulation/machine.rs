@@ -43,7 +43,7 @@ const PREEMPTION_MS_MAX: u64 = 20;
 const STALL_MS_MAX: u64 = 700;
 /// Most turns of a millisecond that a long computation takes. Simulated time stands still while a guest is polled.
 const LONG_TURNS_MAX: usize = 100;
-/// A few take longer than a response may stay unrecorded (STP-10).
+/// A few take longer than a response may stay unrecorded.
 const OVERLONG_TURNS: usize = 1_100;
 /// Number of polls at one instant from which the host counts as spinning. Time would never advance.
 const POLLS_PER_INSTANT_MAX: u64 = 200_000;

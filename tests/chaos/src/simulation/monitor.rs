@@ -128,7 +128,7 @@ impl Monitor {
             && task == WRITER
             && let Some((pack, rows)) = state.database.most_processing_rows()?.filter(|(_, rows)| *rows > budget)
         {
-            let description = format!("{rows} rows of {pack} are processing, with a drain budget of {budget} (PRS-2)");
+            let description = format!("{rows} rows of {pack} are processing, with a drain budget of {budget}");
             self.driver.history.record(Entry::OverLimit(description));
         }
         Ok(())
@@ -140,11 +140,11 @@ impl Monitor {
         match entry {
             Entry::Acknowledged(id) => {
                 let row = self.driver.rows.lock()[id].clone();
-                (!durable.rows.contains(&row)).then(|| format!("{id} was acknowledged before {row} was synced (ADM-3)"))
+                (!durable.rows.contains(&row)).then(|| format!("{id} was acknowledged before {row} was synced"))
             }
             Entry::Read { events } => {
                 let event = events.iter().find(|event| !durable.claimed_events.contains(*event))?;
-                Some(format!("a batch read for {event} arrived before its claim was synced (SCH-4)"))
+                Some(format!("a batch read for {event} arrived before its claim was synced"))
             }
             Entry::Received(Receipt { key, .. }) | Entry::FamilyRequest(FamilyRequest { key, .. })
                 if state.attempts_under_way == 0 =>
@@ -178,8 +178,7 @@ impl Monitor {
                 let attempt = (field("message_id"), field("attempt").parse().expect("an attempt has a number"));
                 if !state.durable.attempts.contains(&attempt) {
                     let (message, number) = attempt;
-                    let description =
-                        format!("attempt {number} of {message} began before it was synced (TL-6, STP-10)");
+                    let description = format!("attempt {number} of {message} began before it was synced");
                     self.driver.history.record(Entry::NotDurable(description));
                 }
                 Some(Usage::Attempt { tenant, destination: field("destination") })

@@ -49,7 +49,7 @@ const TROUBLED: &str = "troubled";
 /// The count of outages that have been judged.
 pub(super) const OUTAGES: &str = "outages under default settings";
 
-/// Seeds below this one have no outage. The ordinary tests use those seeds, and define their outages by hand.
+/// Seeds below this one have no outage. The ordinary tests use those seeds, and define their own outages.
 const FIRST_SEED: u64 = 1_000;
 const SEEDS_PER_OUTAGE: u64 = 5;
 
@@ -179,7 +179,7 @@ impl Simulation {
             let client = self.client_of(if feature.is_canary() { CANARY_TENANT } else { TENANT }, rng);
             bystanders.push(stand_by(client, Operation::new(feature, &format!("{feature:?}"), 0), &changed_at, &stop));
         }
-        // This one shares the troubled tenant's destination, but not its API (LAN-2).
+        // This one shares the troubled tenant's destination, but not its API.
         bystanders.push(stand_by(canary, fragile(Feature::DirectCanary, "neighbour"), &changed_at, &stop));
         let client = self.client_of(TROUBLED, rng);
         let troubled = async {
@@ -234,7 +234,7 @@ impl Simulation {
         changed_at.set(now());
         if outage.mails > 0 {
             let held = client.resolve_held_writes().await?;
-            ensure!(held <= HELD_MAX, "the outage has left {held} writes held (STP-4)");
+            ensure!(held <= HELD_MAX, "the outage has left {held} writes held");
             // The checker does not measure the waits of these writes.
             let resolving = async {
                 while waiting() > 0 {

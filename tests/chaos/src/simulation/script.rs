@@ -178,7 +178,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Lets an outage of three days pass (LAN-5), then sleeps of a week (SLP-1) and the retention of messages (RET-1).
+    /// Lets an outage of three days pass, then sleeps of a week and the retention of messages.
     ///
     /// An idle host polls several times a second, which would take minutes for each day. It is therefore paused for most
     /// of the time.

@@ -47,7 +47,9 @@ enum Limit {
 impl Measure {
     /// Returns the percentiles that describe a window, each with its limit.
     ///
-    /// The reasons for these numbers are in `docs/reference/reliability.md`.
+    /// Resources may grow because caches and pools still fill, and the median latency because the hosts share their
+    /// cores with the driver. The 99th percentile rests on about 20 samples. Throughput is bounded because clients that
+    /// slow down would hide growth.
     fn limits(self) -> &'static [(usize, Limit)] {
         use Limit::*;
         match self {

@@ -115,7 +115,6 @@ async fn run(admin: &AdminClient, flow: &str, input: Value) -> anyhow::Result<Va
     Ok(run["result"].clone())
 }
 
-// STP-4, URL-1, RND-1, BLB-1
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors"]
 async fn vendors_clients_work_and_survive_kills() -> anyhow::Result<()> {
@@ -128,7 +127,6 @@ async fn vendors_clients_work_and_survive_kills() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-4, GST-14
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors"]
 async fn rust_clients_work_and_survive_kills() -> anyhow::Result<()> {

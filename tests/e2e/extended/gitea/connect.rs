@@ -28,7 +28,6 @@ async fn register(gitea: &Gitea, host: &Host, application: &Application) -> anyh
     host.cli(&format!("destination set gitea url={url}/api/v1 credential=gitea"), "").await.map(drop)
 }
 
-// APP-1, APP-10, APP-15
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors"]
 async fn customer_connects_through_gitea() -> anyhow::Result<()> {

@@ -67,7 +67,6 @@ impl Setup {
     }
 }
 
-// APP-22, APP-23, REC-3, DST-1, TMR-6
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors browser postgres"]
 async fn pasted_token_leads_to_rows() -> anyhow::Result<()> {

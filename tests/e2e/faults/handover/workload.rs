@@ -177,7 +177,7 @@ impl Cluster {
 
     /// Checks that each interrupted call follows its destination's policy. Most repetitions stay in flight.
     pub(super) async fn check_recovered(&self) -> anyhow::Result<()> {
-        // Untried calls may go first, and retries do not get all of a lane's limit (LAN-8).
+        // Untried calls may go first, and retries do not get all of a lane's limit.
         for pattern in ["/next", "/limited/message#2", "/limited/step#2"] {
             self.api.answer(pattern);
         }

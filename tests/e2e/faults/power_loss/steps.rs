@@ -58,7 +58,6 @@ impl Request {
     }
 }
 
-// STP-4, STP-10, STP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_are_durable_before_they_are_sent() -> anyhow::Result<()> {
     let seed = seed();

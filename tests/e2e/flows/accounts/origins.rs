@@ -18,7 +18,6 @@ impl Host {
     }
 }
 
-// APP-23
 #[tokio::test(flavor = "multi_thread")]
 async fn registered_route_has_a_url_and_a_secret_for_each_connection() -> anyhow::Result<()> {
     let host = Host::with_two_connections().await?;
@@ -55,7 +54,6 @@ async fn registered_route_has_a_url_and_a_secret_for_each_connection() -> anyhow
     Ok(())
 }
 
-// APP-30, RUN-1, TMR-6
 #[tokio::test(flavor = "multi_thread")]
 async fn started_run_belongs_to_the_connection_that_it_names() -> anyhow::Result<()> {
     let host = Host::with_two_connections().await?;
@@ -95,7 +93,6 @@ async fn started_run_belongs_to_the_connection_that_it_names() -> anyhow::Result
     Ok(())
 }
 
-// APP-27
 #[tokio::test(flavor = "multi_thread")]
 async fn signal_that_names_a_connection_reaches_no_other_account() -> anyhow::Result<()> {
     let host = Host::with_two_connections().await?;

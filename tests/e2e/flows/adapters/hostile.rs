@@ -217,7 +217,7 @@ mod extended {
         Ok(longest)
     }
 
-    // ISO-2
+    /// The calls of other tenants also stay within the envelope's bounds.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs cgroups postgres mariadb"]
     async fn hostile_servers_on_all_adapters_leave_a_host_of_512_mib_serving() -> anyhow::Result<()> {

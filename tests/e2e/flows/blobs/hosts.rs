@@ -47,7 +47,8 @@ async fn assert_copied(host: &TestEnv, api: &FileApi, events: &[String]) -> anyh
     Ok(())
 }
 
-// BLB-8
+/// A host reports a failure if it does not find the objects of another running host. While it cannot see the objects of
+/// an older host, it postpones the downloads that can be repeated.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_without_a_shared_location_say_so_and_lose_no_copy() -> anyhow::Result<()> {
@@ -99,7 +100,8 @@ async fn hosts_without_a_shared_location_say_so_and_lose_no_copy() -> anyhow::Re
     await_finding(&second.harness, CHECK, "none").await
 }
 
-// BLB-10
+/// On a database server without `objects.location`, new blobs are kept in the database, so every host can read them and
+/// none is lost with a host's disk.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn blobs_outlast_their_host_if_no_location_is_configured() -> anyhow::Result<()> {
@@ -124,7 +126,6 @@ async fn blobs_outlast_their_host_if_no_location_is_configured() -> anyhow::Resu
 mod extended {
     use super::*;
 
-    // BLB-2, BLB-8, RDY-5
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs postgres s3"]
     async fn moto_holds_the_blobs_of_three_hosts_through_a_failover() -> anyhow::Result<()> {

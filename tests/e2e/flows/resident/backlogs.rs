@@ -62,7 +62,8 @@ impl TestEnv {
     }
 }
 
-// QCL-7, STP-2
+/// Queue classes also apply to outbound requests. The unordered steps and messages of bulk runs have their own
+/// Destination Lane, beside the lane of other unordered work.
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -> anyhow::Result<()> {
@@ -84,7 +85,9 @@ async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -
     Ok(())
 }
 
-// STP-16
+/// A long run cannot keep a new run or a message out of an unordered lane. Such a lane serves steps by the seniority of
+/// their runs, and other messages by their due time. A message or a new run's first step therefore waits for each run
+/// ahead of it at most until that run loses its seniority.
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_run_and_message_get_in_within_one_turn_of_each_long_run() -> anyhow::Result<()> {
@@ -114,7 +117,6 @@ async fn new_run_and_message_get_in_within_one_turn_of_each_long_run() -> anyhow
     Ok(())
 }
 
-// LAN-9
 #[tokio::test(flavor = "multi_thread")]
 async fn limit_follows_the_api_and_says_why() -> anyhow::Result<()> {
     let env = TestEnv::with_defaults("").await?;
@@ -145,7 +147,6 @@ async fn limit_follows_the_api_and_says_why() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // STP-11, STP-16
     #[tokio::test(flavor = "multi_thread")]
     async fn run_behind_a_backlog_is_replayed_at_most_once() -> anyhow::Result<()> {
         let runs = size("FOREBAY_BACKLOG_RUNS", 300)?;

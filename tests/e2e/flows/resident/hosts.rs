@@ -62,7 +62,8 @@ impl Hosts {
 
 const STEPS: usize = 20;
 
-// STP-10, STP-17
+/// A step for a destination without a configured in-flight limit goes to a shard of the host that executes its run.
+/// Gates and requested pauses still apply across hosts.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn each_host_sends_the_steps_of_its_runs_until_the_lane_stops() -> anyhow::Result<()> {
@@ -98,7 +99,6 @@ async fn pause_and_retry_after_stop_the_steps_of_both_hosts(hosts: &Hosts) -> an
 mod extended {
     use super::*;
 
-    // LAN-9, STP-11, STP-13, STP-17
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn configured_limit_keeps_a_lane_on_its_shard_without_a_replay_for_every_step() -> anyhow::Result<()> {

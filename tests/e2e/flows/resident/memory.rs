@@ -13,7 +13,8 @@ fn large_reply() -> Reply {
     Reply::Custom { status: StatusCode::OK, headers: Default::default(), body: vec![b'x'; 900_000].into() }
 }
 
-// SHR-9
+/// Large responses to steps share a bounded amount of memory until they are recorded. A response that does not fit is
+/// read later, and that wait spends neither its timeout nor an attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_responses_that_arrive_together_wait_for_memory() -> anyhow::Result<()> {
     const RUNS: usize = 300;
@@ -44,7 +45,6 @@ async fn large_responses_that_arrive_together_wait_for_memory() -> anyhow::Resul
 mod extended {
     use super::*;
 
-    // GST-13
     #[tokio::test(flavor = "multi_thread")]
     async fn flows_that_allocate_without_end_fail_and_leave_the_host_and_others_alone() -> anyhow::Result<()> {
         const FLOWS: u64 = 64;
@@ -79,7 +79,6 @@ mod extended {
         Ok(())
     }
 
-    // GST-13
     #[tokio::test(flavor = "multi_thread")]
     async fn runs_that_grow_before_they_end_leave_no_more_than_the_budget_in_the_pool() -> anyhow::Result<()> {
         const RUNS: usize = 100;

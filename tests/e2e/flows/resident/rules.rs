@@ -57,7 +57,6 @@ impl TestEnv {
     }
 }
 
-// STP-4, STP-10, STP-17
 #[apply(crate::flows::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn request_that_was_sent_is_known_after_a_crash() -> anyhow::Result<()> {
@@ -78,7 +77,6 @@ async fn request_that_was_sent_is_known_after_a_crash() -> anyhow::Result<()> {
     Ok(())
 }
 
-// LAN-9, STP-17
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_limit_on_messages_covers_all_hosts() -> anyhow::Result<()> {
@@ -92,7 +90,8 @@ async fn configured_limit_on_messages_covers_all_hosts() -> anyhow::Result<()> {
     env.await_requests("/api/", 5 * events.len()).await
 }
 
-// LAN-9, STP-17
+/// A configured in-flight limit keeps the lane on its home shard, and steps that were queued elsewhere before the limit
+/// was set return to that shard.
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_limit_covers_the_steps_that_all_hosts_have_queued() -> anyhow::Result<()> {
@@ -127,7 +126,6 @@ async fn new_limit_covers_the_steps_that_all_hosts_have_queued() -> anyhow::Resu
     Ok(())
 }
 
-// LAN-9, STP-10, STP-17
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_limit_on_bytes_covers_all_hosts() -> anyhow::Result<()> {
@@ -144,7 +142,6 @@ async fn configured_limit_on_bytes_covers_all_hosts() -> anyhow::Result<()> {
     Ok(())
 }
 
-// QUO-3, QUO-4
 #[apply(crate::flows::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn unsent_steps_wait_while_the_quota_holds_their_run() -> anyhow::Result<()> {
@@ -182,7 +179,6 @@ async fn unsent_steps_wait_while_the_quota_holds_their_run() -> anyhow::Result<(
     env.await_requests("/api/timer", 3).await
 }
 
-// STP-10, STP-17
 #[apply(crate::flows::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_covers_all_hosts() -> anyhow::Result<()> {
@@ -193,7 +189,6 @@ async fn rate_limit_covers_all_hosts() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-10
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_steps_open_the_circuit_of_each_host() -> anyhow::Result<()> {
@@ -206,7 +201,6 @@ async fn failing_steps_open_the_circuit_of_each_host() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-10, STP-17, TEN-10
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn gate_and_hold_stop_the_loops_of_all_hosts() -> anyhow::Result<()> {
@@ -237,7 +231,6 @@ async fn gate_and_hold_stop_the_loops_of_all_hosts() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DRR-1, STP-10
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_with_a_slow_api_holds_its_weighted_share_of_each_host() -> anyhow::Result<()> {
@@ -265,7 +258,6 @@ async fn tenant_with_a_slow_api_holds_its_weighted_share_of_each_host() -> anyho
     Ok(())
 }
 
-// LAN-1, STP-16
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ordered_lane_keeps_its_order_beside_steps() -> anyhow::Result<()> {
@@ -293,7 +285,6 @@ async fn ordered_lane_keeps_its_order_beside_steps() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // QUO-4, STP-6
     #[tokio::test(flavor = "multi_thread")]
     async fn thousands_of_large_responses_are_not_stored_past_a_quota() -> anyhow::Result<()> {
         // Hosts read the usage once a second, so it depends on the machine how many responses arrive meanwhile.
@@ -302,7 +293,6 @@ mod extended {
         Ok(())
     }
 
-    // QUO-4, STP-6
     #[tokio::test(flavor = "multi_thread")]
     async fn responses_at_a_steady_rate_pass_a_quota_by_a_few_seconds_at_most() -> anyhow::Result<()> {
         let (sent, storage) = fetch_until_stopped("rate_limit = '25/s'").await?;

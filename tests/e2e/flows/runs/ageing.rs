@@ -120,7 +120,8 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-// FND-3, NTF-2
+/// A run that waits for a request which is being retried has the status `retrying`, and is listed with the last error.
+/// After a minute, it is reported as *stuck* in a finding, a metric and a notification.
 #[tokio::test(flavor = "multi_thread")]
 async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Result<()> {
     let mut ageing = AgeingHost::prepare("", "[notifications]\ndestination = 'sink'").await?;
@@ -149,7 +150,6 @@ async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Res
     host.env.await_sum("forebay_stuck_runs", "", 0).await
 }
 
-// SLP-1, SIG-1
 #[tokio::test(flavor = "multi_thread")]
 async fn runs_wait_for_forty_days_through_retention_and_a_kill() -> anyhow::Result<()> {
     let mut ageing = AgeingHost::start("", "").await?;
@@ -172,7 +172,8 @@ async fn runs_wait_for_forty_days_through_retention_and_a_kill() -> anyhow::Resu
     Ok(())
 }
 
-// RET-7
+/// The journal of a successful execution is deleted after `retention.journals_days`. Its result and its response stay.
+/// Such an execution is never mistaken for one without steps, so its replay needs `allow_repeats`.
 #[tokio::test(flavor = "multi_thread")]
 async fn pruned_run_keeps_its_answer_and_is_not_taken_for_one_without_steps() -> anyhow::Result<()> {
     let ageing = AgeingHost::start("", "").await?;
@@ -211,7 +212,6 @@ async fn pruned_run_keeps_its_answer_and_is_not_taken_for_one_without_steps() ->
     Ok(())
 }
 
-// RET-8, RET-9
 #[tokio::test(flavor = "multi_thread")]
 async fn old_generations_and_a_removed_pack_leave_nothing() -> anyhow::Result<()> {
     let mut ageing = AgeingHost::start("[[schedules]]\nname = 'poll'\ncron = '0 0 29 2 *'", "").await?;
@@ -246,7 +246,7 @@ async fn old_generations_and_a_removed_pack_leave_nothing() -> anyhow::Result<()
     Ok(())
 }
 
-// IDL-1
+/// A generation is loaded when it has work, and unloaded when it has none, even if runs are sleeping on it.
 #[apply(super::super::one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn code_is_loaded_only_while_it_has_work() -> anyhow::Result<()> {
@@ -272,7 +272,7 @@ async fn code_is_loaded_only_while_it_has_work() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // TAG-1, FND-2
+    /// The tags are stored even if the flow fails, and pass to successors and replays.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn tags_find_a_run_its_successor_and_its_replay() -> anyhow::Result<()> {
@@ -296,7 +296,6 @@ mod smoke {
     }
 }
 
-// CAN-3, RET-7
 #[tokio::test(flavor = "multi_thread")]
 async fn search_cancels_the_child_of_a_run_whose_journal_is_gone() -> anyhow::Result<()> {
     let ageing = AgeingHost::start("", "").await?;

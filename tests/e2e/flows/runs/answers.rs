@@ -84,7 +84,6 @@ async fn run_without_a_valid_response_causes_the_fallback(host: &Host) -> anyhow
     Ok(())
 }
 
-// ANS-2
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_callers_hold_no_admission_permit() -> anyhow::Result<()> {
     const CALLERS: u32 = 12;
@@ -114,7 +113,8 @@ async fn waiting_callers_hold_no_admission_permit() -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // ANS-1, ANS-2, ANS-3
+    /// An answer cannot affect the host's web origin, other tenants or a proxy. It has a content type and protective
+    /// headers, and can set only headers that affect nothing but that answer.
     #[tokio::test(flavor = "multi_thread")]
     async fn routes_answer_or_fall_back() -> anyhow::Result<()> {
         let host = &Host::start().await?;

@@ -39,7 +39,7 @@ fn at_once(times: usize, op: &Value) -> Value {
     json!({"repeat": {"times": times, "width": times, "op": op}})
 }
 
-// SHR-10
+/// The number of new steps in a commit, and the records that they can read, are bounded as in a first execution.
 #[tokio::test(flavor = "multi_thread")]
 async fn first_commit_of_a_replay_is_bounded() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -83,13 +83,11 @@ async fn replace_every_other_step(pairs: usize, body_bytes: usize) -> anyhow::Re
     Ok(())
 }
 
-// SHR-10, STP-7
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_replaces_steps_between_reused_ones_over_several_commits() -> anyhow::Result<()> {
     replace_every_other_step(48, 100_000).await
 }
 
-// SHR-10
 #[tokio::test(flavor = "multi_thread")]
 async fn large_reads_of_a_run_are_split_over_several_commits() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -104,7 +102,7 @@ async fn large_reads_of_a_run_are_split_over_several_commits() -> anyhow::Result
     Ok(())
 }
 
-// CLM-14
+/// A WorkItem whose lease has expired during five attempts in a row fails as `host_crash`, and is not executed again.
 #[tokio::test(flavor = "multi_thread")]
 async fn run_whose_host_keeps_dying_is_set_aside_alone() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -124,7 +122,6 @@ async fn run_whose_host_keeps_dying_is_set_aside_alone() -> anyhow::Result<()> {
     host.ended(&neighbour, "succeeded").await.map(drop)
 }
 
-// STP-6
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_reads_stop_at_the_limit_of_the_journal() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -137,7 +134,7 @@ async fn concurrent_reads_stop_at_the_limit_of_the_journal() -> anyhow::Result<(
     Ok(())
 }
 
-// STP-6, STP-7
+/// An execution whose journal is full fails, and its unsent requests are cancelled.
 #[tokio::test(flavor = "multi_thread")]
 async fn unsent_requests_are_cancelled_at_the_limit_of_the_journal() -> anyhow::Result<()> {
     for residency in [Residency::Always, Residency::Never] {
@@ -172,7 +169,6 @@ async fn unsent_requests_are_cancelled_at_the_limit_of_the_journal() -> anyhow::
 mod extended {
     use super::*;
 
-    // SHR-10, STP-7
     #[tokio::test(flavor = "multi_thread")]
     async fn replay_replaces_more_steps_than_fit_in_a_commit() -> anyhow::Result<()> {
         replace_every_other_step(1_100, 0).await

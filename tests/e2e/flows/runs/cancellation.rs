@@ -22,7 +22,6 @@ fn guarded(ops: &Value, undo: &Value) -> Value {
 mod smoke {
     use super::*;
 
-    // CAN-1, CAN-2, CAN-3, SIG-3
     #[tokio::test(flavor = "multi_thread")]
     async fn cancelled_runs_compensate_or_end_at_once() -> anyhow::Result<()> {
         let host = &Host::start().await?;
@@ -128,7 +127,9 @@ async fn search_cancels_a_lane_without_starting_its_runs(host: &Host) -> anyhow:
     host.waiting(&bystander, "sleep").await.map(drop)
 }
 
-// CAN-5
+/// A replay or redrive leaves out the executions and messages of a cancelled run, of its descendants and of their
+/// timers, unless the operator includes them. It names what it has left out. A child that compensates is left out only
+/// after a forced cancellation.
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_work_of_a_cancelled_order_is_left_out_and_named() -> anyhow::Result<()> {
@@ -185,7 +186,7 @@ async fn failed_work_of_a_cancelled_order_is_left_out_and_named() -> anyhow::Res
     host.env.await_requests("/api/ship/", 4).await.map(drop)
 }
 
-// CAN-3
+/// The timers that a run or its descendants have set, and the runs of those timers, count as descendants.
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn cancellation_reaches_timers_and_what_they_have_started() -> anyhow::Result<()> {

@@ -15,7 +15,6 @@ impl Host {
     }
 }
 
-// CHD-2, CAN-3
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn family_that_multiplies_is_bounded_and_ends_by_force() -> anyhow::Result<()> {
@@ -27,7 +26,7 @@ async fn family_that_multiplies_is_bounded_and_ends_by_force() -> anyhow::Result
     host.await_unfinished(|count| *count == 0).await.map(drop)
 }
 
-// RET-6, SIG-4
+/// A signal is kept while the execution that has received it is not done.
 #[tokio::test(flavor = "multi_thread")]
 async fn callback_of_an_old_run_stays_used() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -43,7 +42,6 @@ async fn callback_of_an_old_run_stays_used() -> anyhow::Result<()> {
     Ok(())
 }
 
-// BLB-5
 #[tokio::test(flavor = "multi_thread")]
 async fn chain_keeps_only_the_blobs_that_it_passes_on() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -64,7 +62,8 @@ async fn chain_keeps_only_the_blobs_that_it_passes_on() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CAN-4
+/// A cancelled flow that keeps starting steps outside a compensation scope is ended as cancelled after 100 segments
+/// that do so.
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_flow_that_catches_every_error_ends() -> anyhow::Result<()> {
     let host = Host::launch(TestEnv::prepare("", "").await?, "scripted").await?;
@@ -78,7 +77,6 @@ async fn cancelled_flow_that_catches_every_error_ends() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CAN-3
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<()> {
@@ -97,7 +95,6 @@ async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<(
     host.waiting(&bystander, "sleep").await.map(drop)
 }
 
-// CAN-2, RPL-6
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_a_forced_cancellation_has_aborted_is_not_replayed() -> anyhow::Result<()> {
@@ -116,7 +113,8 @@ async fn write_that_a_forced_cancellation_has_aborted_is_not_replayed() -> anyho
 mod extended {
     use super::*;
 
-    // CAN-3, RET-6
+    /// A run's first execution, and with it the run's ID and start key, is kept while the run has another execution, or
+    /// a descendant that is unfinished or within its own period.
     #[tokio::test(flavor = "multi_thread")]
     async fn start_key_reaches_an_old_chain_and_the_children_of_its_pruned_runs() -> anyhow::Result<()> {
         let mut host = Host::start().await?;

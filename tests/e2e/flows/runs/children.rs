@@ -10,7 +10,6 @@ use super::{Host, assert_refused, call, child, id, wait};
 mod smoke {
     use super::*;
 
-    // CHD-1, CHD-2, CHD-3, RUN-1, RUN-2, RUN-3
     #[tokio::test(flavor = "multi_thread")]
     async fn flows_are_started_and_return_results() -> anyhow::Result<()> {
         let host = &Host::start().await?;

@@ -23,7 +23,6 @@ impl Host {
     }
 }
 
-// GEN-1, GEN-3
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_chains_get_a_fix_without_a_drain() -> anyhow::Result<()> {
@@ -46,7 +45,8 @@ async fn busy_chains_get_a_fix_without_a_drain() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GEN-2, GEN-3
+/// A drain checks each execution against the target generation, even one whose flow is executing at that moment, and
+/// moves it only in the state in which it was checked.
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_drain_moves_runs_that_never_rest() -> anyhow::Result<()> {
@@ -78,13 +78,11 @@ async fn drain_polling_chains(drains: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-// GEN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn run_that_continues_during_its_check_is_not_reported_as_staying() -> anyhow::Result<()> {
     drain_polling_chains(2).await
 }
 
-// GEN-1, GEN-2
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_moves_queued_events_and_timers() -> anyhow::Result<()> {
@@ -109,7 +107,8 @@ async fn rollback_moves_queued_events_and_timers() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GEN-1, GEN-2
+/// An execution that has not started moves to the active generation, if that has its flow, or has its route with the
+/// same keys, ordering and use of state. An activation reports how many moved, and how many stay for which reason.
 #[tokio::test(flavor = "multi_thread")]
 async fn runs_stay_if_asked_or_if_their_route_has_changed() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -127,7 +126,6 @@ async fn runs_stay_if_asked_or_if_their_route_has_changed() -> anyhow::Result<()
     Ok(())
 }
 
-// GEN-2
 #[tokio::test(flavor = "multi_thread")]
 async fn chain_from_before_a_rewind_stays_until_that_is_acknowledged() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -145,7 +143,7 @@ async fn chain_from_before_a_rewind_stays_until_that_is_acknowledged() -> anyhow
     Ok(())
 }
 
-// GEN-4
+/// The drain never makes the run appear as failed.
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_run_repeats_its_read_and_keeps_its_id_place_and_due_time() -> anyhow::Result<()> {
@@ -172,7 +170,6 @@ async fn drained_run_repeats_its_read_and_keeps_its_id_place_and_due_time() -> a
     Ok(())
 }
 
-// GEN-4, SIG-4
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_run_keeps_its_callback_and_drops_a_read_that_is_stuck() -> anyhow::Result<()> {
@@ -192,7 +189,9 @@ async fn drained_run_keeps_its_callback_and_drops_a_read_that_is_stuck() -> anyh
     Ok(())
 }
 
-// STP-18, GEN-3, RPL-6
+/// A request that differs from its recorded step only in headers that describe the client or the attempt counts as that
+/// step, and keeps its result and idempotency key. For a drain or a replay, an operator can extend this to requests
+/// that differ in other headers, the query, the body or the API version.
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn client_headers_pin_no_run_and_an_operator_can_accept_other_changes() -> anyhow::Result<()> {
@@ -224,7 +223,7 @@ async fn client_headers_pin_no_run_and_an_operator_can_accept_other_changes() ->
     Ok(())
 }
 
-// GEN-3
+/// `forebay pack drain` exits with 0 only if nothing is left.
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_does_not_succeed_while_a_run_is_left() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -240,7 +239,6 @@ async fn drain_does_not_succeed_while_a_run_is_left() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GEN-4
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_does_not_undo_what_time_has_decided() -> anyhow::Result<()> {
@@ -272,7 +270,6 @@ async fn drain_does_not_undo_what_time_has_decided() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GEN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_leaves_a_timer_whose_route_the_target_lacks() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -287,7 +284,6 @@ async fn drain_leaves_a_timer_whose_route_the_target_lacks() -> anyhow::Result<(
 mod extended {
     use super::*;
 
-    // GEN-3
     #[tokio::test(flavor = "multi_thread")]
     async fn run_that_continues_during_its_check_is_not_reported_as_staying() -> anyhow::Result<()> {
         drain_polling_chains(6).await

@@ -159,7 +159,6 @@ impl Drill {
 mod extended {
     use super::*;
 
-    // GEN-1, GEN-3, GEN-4, STP-4, STP-18
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn thirty_deploys_repeat_no_effect_and_leave_no_run_behind() -> anyhow::Result<()> {

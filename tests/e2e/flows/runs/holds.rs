@@ -35,7 +35,7 @@ impl Host {
     }
 }
 
-// HLD-1
+/// A decision can be tied to one attempt. Whoever resolves a step as carried out may supply its response.
 #[tokio::test(flavor = "multi_thread")]
 async fn held_step_is_sent_again_answered_or_failed() -> anyhow::Result<()> {
     let host = Host::holding("").await?;
@@ -76,7 +76,6 @@ async fn held_step_is_sent_again_answered_or_failed() -> anyhow::Result<()> {
     Ok(())
 }
 
-// HLD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn one_command_resolves_all_held_steps() -> anyhow::Result<()> {
     let host = Host::holding("").await?;
@@ -94,7 +93,6 @@ async fn one_command_resolves_all_held_steps() -> anyhow::Result<()> {
     Ok(())
 }
 
-// HLD-1, LAN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn destination_still_holds_after_its_shown_settings_are_written_back() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -115,7 +113,8 @@ async fn destination_still_holds_after_its_shown_settings_are_written_back() -> 
     Ok(())
 }
 
-// HLD-2
+/// If a held step ends without a response, and was not resolved as failed, its run does not send the same request
+/// again, and a replay does so only if the operator allows repeats.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_was_carried_out_is_sent_neither_by_a_retry_nor_by_a_replay() -> anyhow::Result<()> {
     let host = Host::holding("").await?;
@@ -137,7 +136,6 @@ async fn write_that_was_carried_out_is_sent_neither_by_a_retry_nor_by_a_replay()
     Ok(())
 }
 
-// HLD-2
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_was_carried_out_is_not_sent_by_a_successor() -> anyhow::Result<()> {
     let host = Host::holding("").await?;
@@ -151,7 +149,8 @@ async fn write_that_was_carried_out_is_not_sent_by_a_successor() -> anyhow::Resu
     Ok(())
 }
 
-// HLD-2
+/// A run repeats no write that may have been carried out, unless that is safe or the flow has asked to handle uncertain
+/// attempts.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_was_aborted_in_flight_is_sent_again_only_if_that_is_safe() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -168,7 +167,6 @@ async fn write_that_was_aborted_in_flight_is_sent_again_only_if_that_is_safe() -
     Ok(())
 }
 
-// HLD-3, NTF-2, FND-3
 #[tokio::test(flavor = "multi_thread")]
 async fn held_run_is_stuck_and_its_notification_counts_the_runs_behind_it() -> anyhow::Result<()> {
     let host = Host::holding("").await?;
@@ -190,7 +188,6 @@ async fn held_run_is_stuck_and_its_notification_counts_the_runs_behind_it() -> a
     Ok(())
 }
 
-// HLD-4, STP-6
 #[tokio::test(flavor = "multi_thread")]
 async fn held_step_ends_at_the_age_limit_and_is_not_replayed_unasked() -> anyhow::Result<()> {
     let host = Host::holding("flow_age_seconds = 3").await?;
@@ -201,7 +198,6 @@ async fn held_step_ends_at_the_age_limit_and_is_not_replayed_unasked() -> anyhow
     Ok(())
 }
 
-// HLD-4, CAN-1
 #[tokio::test(flavor = "multi_thread")]
 async fn cancellation_ends_a_hold_and_the_flow_compensates() -> anyhow::Result<()> {
     let host = Host::holding("").await?;
@@ -215,7 +211,6 @@ async fn cancellation_ends_a_hold_and_the_flow_compensates() -> anyhow::Result<(
     Ok(())
 }
 
-// HLD-4, ERA-1, TEN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_deletion_and_a_drain_end_a_hold() -> anyhow::Result<()> {
     let host = Host::holding("").await?;
@@ -238,7 +233,7 @@ async fn erasure_deletion_and_a_drain_end_a_hold() -> anyhow::Result<()> {
     Ok(())
 }
 
-// HLD-5
+/// The run's change to the state is kept unless a later tick has changed the state.
 #[tokio::test(flavor = "multi_thread")]
 async fn next_tick_passes_a_held_run_which_then_leaves_the_state_alone() -> anyhow::Result<()> {
     let host = Host::polling(json!([post("/tick/hangup,ok"), "increment"])).await?;
@@ -254,7 +249,8 @@ async fn next_tick_passes_a_held_run_which_then_leaves_the_state_alone() -> anyh
     Ok(())
 }
 
-// HLD-5
+/// The next tick of a schedule passes a run that waits for a held step. Until that run has ended, it and the later
+/// ticks do not repeat each other's children, or writes that are not safe to repeat.
 #[tokio::test(flavor = "multi_thread")]
 async fn tick_leaves_the_writes_of_a_held_run_to_that_run() -> anyhow::Result<()> {
     for first_write in [post("/first/ok"), child(&json!([post("/first/ok")]))] {
@@ -274,7 +270,6 @@ async fn tick_leaves_the_writes_of_a_held_run_to_that_run() -> anyhow::Result<()
     Ok(())
 }
 
-// HLD-5
 #[tokio::test(flavor = "multi_thread")]
 async fn held_run_does_not_repeat_the_writes_of_a_tick_that_has_passed_it() -> anyhow::Result<()> {
     let host = Host::polling(json!([call("/read"), post("/first/hangup,ok"), post("/second/ok")])).await?;
@@ -287,7 +282,6 @@ async fn held_run_does_not_repeat_the_writes_of_a_tick_that_has_passed_it() -> a
     Ok(())
 }
 
-// HLD-5
 #[tokio::test(flavor = "multi_thread")]
 async fn resolved_run_and_tick_that_start_a_write_together_send_it_once() -> anyhow::Result<()> {
     let host = Host::polling(json!([post("/first/hangup,ok"), call("/gate/ok"), post("/second/ok")])).await?;
@@ -306,7 +300,6 @@ async fn resolved_run_and_tick_that_start_a_write_together_send_it_once() -> any
     Ok(())
 }
 
-// CHD-3
 #[tokio::test(flavor = "multi_thread")]
 async fn runs_that_call_each_others_source_key_go_on() -> anyhow::Result<()> {
     let host = Host::start().await?;

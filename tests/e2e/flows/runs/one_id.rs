@@ -21,7 +21,8 @@ impl Host {
     }
 }
 
-// RUN-5, RUN-7
+/// Reading, waiting and replaying by the ID of a start reach the latest execution. The ID never shows the outcome of an
+/// earlier one.
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn id_of_a_start_follows_successors_and_replays() -> anyhow::Result<()> {
@@ -56,7 +57,7 @@ async fn id_of_a_start_follows_successors_and_replays() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RUN-6
+/// A waiting run reports one reason from a closed set, and at most one point in time, whichever host is asked.
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn every_host_says_why_a_request_waits() -> anyhow::Result<()> {
@@ -80,7 +81,6 @@ async fn every_host_says_why_a_request_waits() -> anyhow::Result<()> {
     host.waits_for(&host.begin(json!([])).await?, "hold").await.map(drop)
 }
 
-// RUN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn run_says_that_the_outcome_of_its_write_is_uncertain() -> anyhow::Result<()> {
     let host = Host { env: TestEnv::start_with("", "uncertain = 'hold'").await?, pack: "scripted", peer: None };
@@ -89,7 +89,7 @@ async fn run_says_that_the_outcome_of_its_write_is_uncertain() -> anyhow::Result
     Ok(())
 }
 
-// RUN-6
+/// If a run's request needs a connection that is missing or rejected, the run says so and names the app.
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn run_says_that_its_connection_is_missing_or_rejected() -> anyhow::Result<()> {

@@ -14,7 +14,6 @@ fn of_steps<'a>(run: &'a Value, field: &str) -> Vec<&'a Value> {
     run["steps"].as_array().into_iter().flatten().map(|step| &step[field]).collect()
 }
 
-// SLP-2, STP-5, STP-7, STP-15, CAN-1, GST-5, CHD-4, SIG-1, REC-1
 #[tokio::test(flavor = "multi_thread")]
 async fn rust_code_decides() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -177,7 +176,6 @@ async fn one_run_claims_a_record(host: &Host) -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // SLP-2, STP-5, STP-7, STP-15, CAN-1, GST-5, CHD-4, SIG-1, REC-1
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn typescript_code_decides() -> anyhow::Result<()> {

@@ -44,7 +44,6 @@ macro_rules! rules {
         }
 
         $(
-            // ORG-1
             #[tokio::test(flavor = "multi_thread")]
             async fn $test() {
                 check(Rule::$rule, has_own_code).await;
@@ -122,7 +121,7 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
         }
         (Rule::Generation, New(Child | Replay) | Drained) => Holds(Scenario::Stays),
 
-        (Rule::Retention, New(Connection)) => DoesNotApply("the flow of a connection cannot continue (CHD-4)"),
+        (Rule::Retention, New(Connection)) => DoesNotApply("the flow of a connection cannot continue"),
         (Rule::Retention, New(Route | App | Api | Schedule | Timer | Child | Successor | Replay) | Drained) => {
             Holds(Scenario::Retention)
         }

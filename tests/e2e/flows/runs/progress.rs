@@ -19,7 +19,6 @@ impl Host {
     }
 }
 
-// RPT-1
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_follows_steps_waits_successors_and_a_failure() -> anyhow::Result<()> {
@@ -40,7 +39,7 @@ async fn progress_follows_steps_waits_successors_and_a_failure() -> anyhow::Resu
     Ok(())
 }
 
-// RPT-1, RPT-2
+/// A journal replay never replaces the stored progress with an earlier value.
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_an_early_end_of_a_replay_nor_an_invalid_value_replaces_the_progress() -> anyhow::Result<()> {
     let host = Host::start().await?;

@@ -40,7 +40,6 @@ impl Host {
     }
 }
 
-// RPL-6, CHD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
@@ -77,7 +76,8 @@ async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RPL-6
+/// A replay does not silently repeat a write that may have been carried out, unless that is safe to repeat. It then
+/// sends it unchanged and with the same idempotency key.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_whose_response_is_lost_is_repeated_only_if_that_is_safe_or_allowed() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
@@ -106,7 +106,6 @@ async fn write_whose_response_is_lost_is_repeated_only_if_that_is_safe_or_allowe
     Ok(())
 }
 
-// RPL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_does_not_repeat_a_write_whose_server_error_the_flow_has_allowed() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
@@ -125,7 +124,7 @@ async fn replay_does_not_repeat_a_write_whose_server_error_the_flow_has_allowed(
     Ok(())
 }
 
-// RPL-7
+/// A replay that would leave out a compensation stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_does_not_reuse_a_write_that_was_undone() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
@@ -152,7 +151,7 @@ async fn replay_does_not_reuse_a_write_that_was_undone() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RPL-9
+/// Unless the operator allows repeats, the replay of a success gives an identical message the same idempotency key.
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_message_keeps_its_key_unless_repeats_are_allowed() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
@@ -168,7 +167,8 @@ async fn replayed_message_keeps_its_key_unless_repeats_are_allowed() -> anyhow::
     Ok(())
 }
 
-// RPL-9
+/// The replay of a success stops if it would change the state or a timer, or if it has messages and its output differs
+/// although its generation is the same.
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_of_a_success_repeats_no_output_unasked() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
@@ -184,7 +184,6 @@ async fn replay_of_a_success_repeats_no_output_unasked() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RPL-6, HTP-6
 #[apply(super::super::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_a_rule_has_found_to_fail_with_a_200_is_sent_again() -> anyhow::Result<()> {

@@ -169,19 +169,18 @@ async fn restored_work_waits_while_new_work_goes_on(method: Method) -> anyhow::R
     Ok(())
 }
 
-// REW-7, REW-10
+/// Other work goes on, unless its ordering lane or ordering key puts it behind restored work.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_holds_only_the_restored_work() -> anyhow::Result<()> {
     restored_work_waits_while_new_work_goes_on(Method::Command).await
 }
 
-// REW-10, REW-11
 #[tokio::test(flavor = "multi_thread")]
 async fn host_on_a_copied_backup_holds_only_the_restored_work() -> anyhow::Result<()> {
     restored_work_waits_while_new_work_goes_on(Method::Copy).await
 }
 
-// REW-11, BLB-9
+/// A host that can tell that it starts on a copy of a database records a rewind before it starts any work.
 #[tokio::test(flavor = "multi_thread")]
 async fn copied_data_directory_is_held_once_and_a_renamed_one_is_not() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -227,7 +226,6 @@ async fn copied_data_directory_is_held_once_and_a_renamed_one_is_not() -> anyhow
     Ok(())
 }
 
-// REW-10
 #[tokio::test(flavor = "multi_thread")]
 async fn tick_of_the_lost_interval_waits_for_the_release() -> anyhow::Result<()> {
     let mut env = TestEnv::start(&schedule("cron = '0 0 1 1 *'", &json!([]))).await?;
@@ -252,7 +250,8 @@ async fn tick_of_the_lost_interval_waits_for_the_release() -> anyhow::Result<()>
     ticks(&env, "poll", 1).await.map(drop)
 }
 
-// REW-6, REW-7, REW-8, STP-14
+/// A rewind is recorded with an interval of time. Every request whose commit was lost was sent within that interval,
+/// provided that the sender's clock is within 30 s of the host's or the database's.
 #[tokio::test(flavor = "multi_thread")]
 async fn resending_the_reported_interval_applies_every_effect_once() -> anyhow::Result<()> {
     let mut host = Host::start().await?;
@@ -329,7 +328,6 @@ async fn resending_the_reported_interval_applies_every_effect_once() -> anyhow::
     Ok(())
 }
 
-// REW-7, REW-8
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn console_shows_a_restored_disk_until_it_is_acknowledged() -> anyhow::Result<()> {

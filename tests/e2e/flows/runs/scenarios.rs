@@ -29,7 +29,6 @@ fn reply(stub: &Value) -> anyhow::Result<Reply> {
     Ok(Reply::Custom { status: stub["status"].to_string().parse()?, headers, body: "".into() })
 }
 
-// GST-15
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_scenarios_hold_on_a_real_host() -> anyhow::Result<()> {
     let scenarios = scenarios()?;
@@ -67,7 +66,8 @@ async fn shared_scenarios_hold_on_a_real_host() -> anyhow::Result<()> {
     try_join_all(plays).await.map(drop)
 }
 
-// GST-15
+/// Fixtures run the built pack under its manifest's limits. Its requests are retried, throttled, timed out and
+/// cancelled as they are at a destination with the default settings.
 #[tokio::test]
 async fn shared_scenarios_hold_in_fixtures() -> anyhow::Result<()> {
     let pack = fixture::scenario::load(example("scripted"), &shared_cache()).await?;

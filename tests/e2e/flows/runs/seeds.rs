@@ -34,7 +34,6 @@ impl Host {
     }
 }
 
-// RND-1
 #[tokio::test(flavor = "multi_thread")]
 async fn key_that_is_used_again_later_gives_other_values() -> anyhow::Result<()> {
     let mut host = start().await?;
@@ -46,7 +45,6 @@ async fn key_that_is_used_again_later_gives_other_values() -> anyhow::Result<()>
     Ok(())
 }
 
-// STP-14
 #[tokio::test(flavor = "multi_thread")]
 async fn payloads_with_one_key_keep_their_values_in_any_order() -> anyhow::Result<()> {
     let mut host = start().await?;
@@ -57,7 +55,6 @@ async fn payloads_with_one_key_keep_their_values_in_any_order() -> anyhow::Resul
     Ok(())
 }
 
-// RND-1, TEN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_with_an_old_name_draws_other_values() -> anyhow::Result<()> {
     let host = start().await?;
@@ -69,7 +66,8 @@ async fn tenant_with_an_old_name_draws_other_values() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RND-4
+/// The seed keys, from which all random values derive, are stored encrypted like credentials. A host that cannot
+/// decrypt the seed keys accepts events, executes no flow, and says why.
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_gives_no_value_without_the_key_file() -> anyhow::Result<()> {
     let mut host = start().await?;
@@ -96,7 +94,8 @@ async fn backup_gives_no_value_without_the_key_file() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RND-4
+/// Rotating `credentials.key` changes no value. A new seed key applies to new executions, and each execution keeps the
+/// one with which it was created.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_run_keeps_its_values_when_both_keys_change() -> anyhow::Result<()> {
     let mut host = start().await?;

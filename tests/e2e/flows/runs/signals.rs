@@ -41,7 +41,6 @@ impl Host {
 mod smoke {
     use super::*;
 
-    // SLP-1, SIG-1, SIG-2, SIG-3, SIG-4, SIG-5, RUN-3
     #[tokio::test(flavor = "multi_thread")]
     async fn runs_sleep_and_wait_for_signals() -> anyhow::Result<()> {
         let host = &Host::start().await?;

@@ -40,7 +40,8 @@ impl Host {
     }
 }
 
-// DST-5
+/// A call gets one of its destination's `connections` before Publish Admission, and keeps it until its statement has
+/// ended. Until it has a connection, the call waits in its lane and delays no other destination.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_waits_in_its_lane_where_classes_and_pauses_apply() -> anyhow::Result<()> {
@@ -71,7 +72,8 @@ async fn backlog_waits_in_its_lane_where_classes_and_pauses_apply() -> anyhow::R
     Ok(())
 }
 
-// DST-5
+/// A quarter of the connections is reserved for tenants that hold none. If such a tenant still waits, a slow statement
+/// of a tenant that holds several is rolled back, and is retried without spending an attempt.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_statements_give_a_connection_to_a_tenant_that_has_none() -> anyhow::Result<()> {
@@ -119,14 +121,13 @@ async fn refuse_large_rows(queries: usize, tens_of_megabytes: usize) -> anyhow::
     Ok(())
 }
 
-// DST-6
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn large_row_is_refused_before_it_is_read() -> anyhow::Result<()> {
     refuse_large_rows(2, 4).await
 }
 
-// DST-4, DST-6
+/// Whatever a database sends, it takes memory in proportion to the call's `limits.response_kib`.
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn notices_errors_and_values_that_expand_are_bounded() -> anyhow::Result<()> {
@@ -154,7 +155,9 @@ async fn notices_errors_and_values_that_expand_are_bounded() -> anyhow::Result<(
     Ok(())
 }
 
-// DST-7
+/// No two tenants' names are bound as the same value of `:tenant`. A text is refused if the server would convert it to
+/// a number of which it is not the exact spelling, such as `07` to 7, or take it for the index of a member of an
+/// `ENUM`.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result<()> {
@@ -201,7 +204,7 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
     refused.extend(["7x", "07", "7e0"].map(|id| (TENANT, query("id", json!({"id": id})))));
     for id in ["7 ", "7.0"] {
         let op = query("id", json!({"id": id}));
-        // PostgreSQL infers that the parameter is an integer, and DST-4 lets any but `:tenant` be spelled so.
+        // PostgreSQL infers that the parameter is an integer, and any parameter but `:tenant` may be spelled so.
         if host.is_postgres() {
             assert_eq!(host.call_as(TENANT, op).await?, own, "{id:?}");
         } else {
@@ -218,7 +221,6 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
     Ok(())
 }
 
-// DST-4
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn every_binary_form_of_mysql_is_read() -> anyhow::Result<()> {
@@ -243,7 +245,6 @@ async fn every_binary_form_of_mysql_is_read() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-6, SQL-3
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn login_verifies_the_server_and_limits_apply_above_tls() -> anyhow::Result<()> {
@@ -285,7 +286,6 @@ async fn login_verifies_the_server_and_limits_apply_above_tls() -> anyhow::Resul
 mod extended {
     use super::*;
 
-    // DST-6
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn twelve_rows_of_80_mb_are_refused_before_they_are_read() -> anyhow::Result<()> {

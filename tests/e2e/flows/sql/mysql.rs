@@ -6,7 +6,6 @@ use forebay_testkit::{mariadb_and_mysql, only_mariadb};
 
 use super::*;
 
-// DST-4, DST-7
 #[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn value_that_the_server_changes_with_a_warning_is_refused() -> anyhow::Result<()> {
@@ -47,7 +46,6 @@ async fn value_that_the_server_changes_with_a_warning_is_refused() -> anyhow::Re
     Ok(())
 }
 
-// DST-4, DST-7
 #[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn digits_are_not_taken_for_the_index_of_a_member() -> anyhow::Result<()> {
@@ -95,7 +93,6 @@ async fn digits_are_not_taken_for_the_index_of_a_member() -> anyhow::Result<()> 
     Ok(())
 }
 
-// DST-1, DST-7
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn unusual_version_small_packets_and_locked_account_are_recognized() -> anyhow::Result<()> {
@@ -128,7 +125,6 @@ async fn unusual_version_small_packets_and_locked_account_are_recognized() -> an
     Ok(())
 }
 
-// DST-1
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_privilege_is_named_and_its_grant_applies_to_the_next_attempt() -> anyhow::Result<()> {

@@ -45,7 +45,8 @@ impl Host {
     }
 }
 
-// DST-9
+/// A business key belongs to its declared scope, its destination and one incarnation of its tenant, and depends neither
+/// on the name nor on the text of any statement.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn business_key_belongs_to_its_scope_destination_and_tenant() -> anyhow::Result<()> {
@@ -76,7 +77,6 @@ async fn business_key_belongs_to_its_scope_destination_and_tenant() -> anyhow::R
     Ok(())
 }
 
-// DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn business_key_stays_spent_when_its_destination_is_renamed() -> anyhow::Result<()> {
@@ -99,7 +99,6 @@ async fn business_key_stays_spent_when_its_destination_is_renamed() -> anyhow::R
     Ok(())
 }
 
-// DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn business_key_stays_spent_while_another_pack_keeps_the_former_name() -> anyhow::Result<()> {
@@ -126,7 +125,6 @@ async fn business_key_stays_spent_while_another_pack_keeps_the_former_name() -> 
     Ok(())
 }
 
-// HLD-5
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn tick_does_not_repeat_the_statement_of_a_held_run() -> anyhow::Result<()> {
@@ -149,7 +147,7 @@ async fn tick_does_not_repeat_the_statement_of_a_held_run() -> anyhow::Result<()
     Ok(())
 }
 
-// DST-9
+/// If a row changes nothing, its call is rolled back and fails.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn row_that_changes_nothing_spends_no_key() -> anyhow::Result<()> {
@@ -174,7 +172,6 @@ async fn row_that_changes_nothing_spends_no_key() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-2, DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn key_that_is_repeated_within_a_call_is_applied_once() -> anyhow::Result<()> {
@@ -201,7 +198,6 @@ async fn key_that_is_repeated_within_a_call_is_applied_once() -> anyhow::Result<
     Ok(())
 }
 
-// DST-2, DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn business_key_outlives_its_result() -> anyhow::Result<()> {
@@ -220,7 +216,7 @@ async fn business_key_outlives_its_result() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-2
+/// A write that may have been applied longer ago than `receipt_days` ends as uncertain, also in a replay.
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()> {
@@ -252,7 +248,7 @@ async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()
     Ok(())
 }
 
-// DST-10
+/// If the receipts are gone, writes wait until an operator restores them or accepts the loss.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_wait_while_their_receipts_are_gone() -> anyhow::Result<()> {
@@ -279,7 +275,8 @@ async fn writes_wait_while_their_receipts_are_gone() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-10
+/// Receipts are stored outside the application's schema, where no default privilege applies. The host reports other
+/// roles that have access to them, and publications that include them.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn other_roles_get_no_receipts_unless_the_host_says_so() -> anyhow::Result<()> {
@@ -316,7 +313,6 @@ async fn other_roles_get_no_receipts_unless_the_host_says_so() -> anyhow::Result
     database::execute(&host.url, &format!("{owned} DROP USER {role}"))
 }
 
-// DST-10
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn search_path_does_not_lead_to_other_receipts() -> anyhow::Result<()> {
@@ -336,7 +332,6 @@ async fn search_path_does_not_lead_to_other_receipts() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-2
 #[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_to_a_table_without_transactions_waits() -> anyhow::Result<()> {
@@ -364,7 +359,8 @@ async fn write_to_a_table_without_transactions_waits() -> anyhow::Result<()> {
     host.env.waits_because(&host.env.send("k", json!([add(1)])).await?, "has no transactions").await.map(drop)
 }
 
-// DST-2
+/// A statement that can write to a table without transactions is refused, even if the table had them at the previous
+/// call.
 #[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn table_that_loses_its_transactions_gets_no_further_write() -> anyhow::Result<()> {
@@ -384,7 +380,6 @@ async fn table_that_loses_its_transactions_gets_no_further_write() -> anyhow::Re
     Ok(())
 }
 
-// DST-2
 #[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn view_that_cannot_be_explained_hides_no_table_without_transactions() -> anyhow::Result<()> {
@@ -424,7 +419,6 @@ async fn view_that_cannot_be_explained_hides_no_table_without_transactions() -> 
     database::execute(&url, &format!("DROP USER {role}"))
 }
 
-// DST-2, DST-9
 #[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn limit_on_selected_rows_hides_no_receipt_and_no_result() -> anyhow::Result<()> {
@@ -441,7 +435,6 @@ async fn limit_on_selected_rows_hides_no_receipt_and_no_result() -> anyhow::Resu
     Ok(())
 }
 
-// DST-2
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_is_on_disk_before_its_step_ends() -> anyhow::Result<()> {
@@ -466,7 +459,7 @@ async fn write_is_on_disk_before_its_step_ends() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-11
+/// A call leaves no prepared statement behind a transaction pooler, whatever the types of its parameters and results.
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test(flavor = "multi_thread")]
 async fn custom_types_leave_nothing_prepared() -> anyhow::Result<()> {

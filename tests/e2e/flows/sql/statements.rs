@@ -36,7 +36,8 @@ fn digest_in(text: &str) -> &str {
     text.split_whitespace().next_back().unwrap_or_default()
 }
 
-// DST-1
+/// A statement runs only if an admin has approved it, with its destination, its name and all of its keys, or while that
+/// destination trusts the pack.
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_text_is_shown_and_runs_only_once_it_is_approved() -> anyhow::Result<()> {
@@ -76,7 +77,6 @@ async fn new_text_is_shown_and_runs_only_once_it_is_approved() -> anyhow::Result
     Ok(())
 }
 
-// DST-1
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_startup_file_nor_withdrawn_trust_is_an_approval() -> anyhow::Result<()> {
@@ -113,7 +113,7 @@ async fn neither_a_startup_file_nor_withdrawn_trust_is_an_approval() -> anyhow::
     Ok(())
 }
 
-// DST-7
+/// A statement without `:tenant` is installed only if it declares `all_tenants`.
 #[tokio::test(flavor = "multi_thread")]
 async fn statement_without_the_tenant_is_not_installed() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;
@@ -128,7 +128,6 @@ async fn statement_without_the_tenant_is_not_installed() -> anyhow::Result<()> {
     Ok(())
 }
 
-// DST-8
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn activation_is_refused_only_if_the_database_rejects_a_statement() -> anyhow::Result<()> {
@@ -153,7 +152,6 @@ async fn activation_is_refused_only_if_the_database_rejects_a_statement() -> any
     Ok(())
 }
 
-// DST-8
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn statement_and_flow_gain_a_parameter_in_one_deploy() -> anyhow::Result<()> {
@@ -177,7 +175,8 @@ async fn statement_and_flow_gain_a_parameter_in_one_deploy() -> anyhow::Result<(
     Ok(())
 }
 
-// DST-2, DST-8
+/// A call runs the statement of the generation that its execution is on, also after a drain, and no receipt depends on
+/// the statement's text.
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_corrects_a_waiting_call_and_does_not_repeat_an_applied_one() -> anyhow::Result<()> {

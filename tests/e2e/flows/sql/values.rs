@@ -39,7 +39,8 @@ fn parse(result: &str) -> anyhow::Result<(&str, Value)> {
     Ok((status, serde_json::from_str(body).with_context(|| result.to_owned())?))
 }
 
-// DST-4, DST-12
+/// A value means the same to a database as it would through node-postgres or mysql2, apart from the differences that
+/// the reference lists.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node drivers"]
@@ -47,7 +48,6 @@ async fn values_mean_what_they_mean_to_the_usual_driver() -> anyhow::Result<()> 
     compare_with_driver("named").await
 }
 
-// DST-12
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
@@ -86,7 +86,8 @@ const MYSQL_SCHEMA: &[&str] = &[
         IF NEW.n = 103 THEN SIGNAL SQLSTATE '42000' SET MESSAGE_TEXT = NEW.title; END IF; END",
 ];
 
-// DST-12
+/// A call that is refused because of its values fails its step at once. The failure names the statement and, as far as
+/// they are known, the row and the parameter or constraint. It never contains a value.
 #[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn refusal_of_a_record_names_its_row_and_no_value() -> anyhow::Result<()> {
@@ -142,7 +143,6 @@ async fn refusal_of_a_record_names_its_row_and_no_value() -> anyhow::Result<()> 
     Ok(())
 }
 
-// DST-12
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn value_that_a_function_or_a_result_cannot_take_fails_its_step() -> anyhow::Result<()> {
@@ -172,7 +172,6 @@ async fn value_that_a_function_or_a_result_cannot_take_fails_its_step() -> anyho
     Ok(())
 }
 
-// DST-4
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn parameters_of_a_business_key_are_never_coerced() -> anyhow::Result<()> {
@@ -206,7 +205,6 @@ async fn parameters_of_a_business_key_are_never_coerced() -> anyhow::Result<()> 
     Ok(())
 }
 
-// DST-4
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn long_numbers_in_json_keep_their_digits_or_are_refused() -> anyhow::Result<()> {
@@ -229,7 +227,6 @@ async fn long_numbers_in_json_keep_their_digits_or_are_refused() -> anyhow::Resu
     Ok(())
 }
 
-// DST-4
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn every_time_that_can_be_written_can_be_read() -> anyhow::Result<()> {
@@ -252,7 +249,6 @@ async fn every_time_that_can_be_written_can_be_read() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // DST-4, DST-12
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node drivers"]

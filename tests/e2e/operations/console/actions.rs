@@ -138,7 +138,6 @@ async fn gated_tenants(harness: &Harness) -> anyhow::Result<Value> {
     Ok(lanes["gates"].as_array().into_iter().flatten().map(|gate| gate["tenant"].clone()).collect())
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn resume_opens_only_the_gate_that_it_names() -> anyhow::Result<()> {
@@ -163,7 +162,6 @@ async fn resume_opens_only_the_gate_that_it_names() -> anyhow::Result<()> {
     browser.close().await
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn opening_a_gate_reports_the_other_gates() -> anyhow::Result<()> {
     let harness = Harness::start(&[]).await?;

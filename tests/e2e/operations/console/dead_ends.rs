@@ -160,7 +160,6 @@ async fn connection_is_found_by_its_account_alone() -> anyhow::Result<()> {
     browser.close().await
 }
 
-// ACC-5
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn audit_log_shows_changes_with_their_reasons_and_numbers() -> anyhow::Result<()> {

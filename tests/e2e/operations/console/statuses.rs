@@ -57,7 +57,6 @@ impl Screen {
     }
 }
 
-// STA-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn replayed_and_continued_runs_are_counted_once() -> anyhow::Result<()> {
@@ -78,7 +77,7 @@ async fn replayed_and_continued_runs_are_counted_once() -> anyhow::Result<()> {
     screen.browser.close().await
 }
 
-// STA-3
+/// The unfinished runs of timers that the list of runs omits are counted separately.
 #[tokio::test(flavor = "multi_thread")]
 async fn runs_of_timers_are_counted_as_they_are_listed() -> anyhow::Result<()> {
     let harness = Harness::start(&["scripted"]).await?;
@@ -100,7 +99,6 @@ async fn runs_of_timers_are_counted_as_they_are_listed() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RUN-5
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn event_shows_the_status_of_its_run() -> anyhow::Result<()> {
@@ -117,7 +115,6 @@ async fn event_shows_the_status_of_its_run() -> anyhow::Result<()> {
     screen.browser.close().await
 }
 
-// OBS-4
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn lane_is_failing_until_it_delivers() -> anyhow::Result<()> {
@@ -154,7 +151,6 @@ async fn lane_is_failing_until_it_delivers() -> anyhow::Result<()> {
     screen.browser.close().await
 }
 
-// OBS-4
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn destination_is_healthy_once_it_has_recovered() -> anyhow::Result<()> {
@@ -195,7 +191,6 @@ async fn overview_says_what_is_held() -> anyhow::Result<()> {
     screen.browser.close().await
 }
 
-// ADM-4
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn each_unknown_url_has_its_own_row() -> anyhow::Result<()> {

@@ -28,7 +28,8 @@ pub(super) fn wait_for_go() -> Value {
     json!({"wait": {"name": "go", "key": "k"}})
 }
 
-// SIG-5
+/// A signal that names its run ends a wait that this run already has, or none, and the response says which. It is never
+/// kept for, or passed on to, another wait.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn signal_reaches_the_wait_on_its_page_or_none() -> anyhow::Result<()> {
@@ -60,7 +61,6 @@ async fn signal_reaches_the_wait_on_its_page_or_none() -> anyhow::Result<()> {
     browser.close().await
 }
 
-// LAN-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn stale_page_leaves_a_gate_that_was_set_since() -> anyhow::Result<()> {
@@ -83,7 +83,6 @@ async fn stale_page_leaves_a_gate_that_was_set_since() -> anyhow::Result<()> {
     browser.close().await
 }
 
-// APP-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn second_click_and_reload_show_that_a_link_has_connected() -> anyhow::Result<()> {

@@ -6,7 +6,6 @@ use http::StatusCode;
 use super::*;
 use crate::support::wait;
 
-// OBS-14
 #[tokio::test(flavor = "multi_thread")]
 async fn lines_about_runs_and_messages_carry_their_ids_at_any_level() -> anyhow::Result<()> {
     // The spans have the level `info`, which this turns off for the host's own modules.
@@ -37,7 +36,7 @@ async fn lines_about_runs_and_messages_carry_their_ids_at_any_level() -> anyhow:
     Ok(())
 }
 
-// OBS-3
+/// What a flow logs reaches the host's log only if the operator asks for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn log_of_a_flow_stays_with_its_run() -> anyhow::Result<()> {
     const LINE: &str = "the order of a customer";

@@ -36,7 +36,6 @@ async fn send(host: &Harness, destination: &str, count: usize) -> anyhow::Result
     Ok(())
 }
 
-// OBS-7
 #[tokio::test(flavor = "multi_thread")]
 async fn storm_before_a_crash_is_one_event_whose_failure_causes_no_more() -> anyhow::Result<()> {
     let mut host = Harness::start(&[]).await?;
@@ -57,7 +56,6 @@ async fn storm_before_a_crash_is_one_event_whose_failure_causes_no_more() -> any
     Ok(())
 }
 
-// OBS-7
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_and_removed_destinations_are_reported_but_paused_ones_are_not() -> anyhow::Result<()> {
     let receiver = Receiver::start(|_| Reply::Status(StatusCode::GONE)).await?;
@@ -82,7 +80,7 @@ async fn failing_and_removed_destinations_are_reported_but_paused_ones_are_not()
 mod smoke {
     use super::*;
 
-    // OBS-7
+    /// All hosts together report each problem in one operational event.
     #[apply(each_schema)]
     #[tokio::test(flavor = "multi_thread")]
     async fn hosts_report_each_problem_once() -> anyhow::Result<()> {

@@ -33,7 +33,6 @@ fn dashboard_queries() -> anyhow::Result<Vec<String>> {
 mod extended {
     use super::*;
 
-    // OBS-8
     #[tokio::test]
     #[ignore = "needs monitoring"]
     async fn every_alert_rule_passes_its_test() -> anyhow::Result<()> {
@@ -50,7 +49,6 @@ mod extended {
         Ok(())
     }
 
-    // OBS-1, OBS-8
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs monitoring"]
     async fn alerts_and_dashboard_find_their_metrics() -> anyhow::Result<()> {

@@ -63,7 +63,8 @@ fn named<'a>(spans: &'a [Value], name: &str) -> Vec<&'a Value> {
 mod extended {
     use super::*;
 
-    // OBS-3, OBS-5, OBS-6
+    /// A sampled webhook yields one trace, across restarts and hosts, with a span for each stage. No span contains a
+    /// payload or a provider's identifier.
     #[apply(each_schema)]
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs monitoring"]
@@ -116,7 +117,6 @@ mod extended {
         Ok(())
     }
 
-    // OBS-3, OBS-5
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs monitoring"]
     async fn spans_of_five_steps_are_nested_and_hold_no_events() -> anyhow::Result<()> {
@@ -156,7 +156,6 @@ mod extended {
         Ok(())
     }
 
-    // OBS-5, OBS-6
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs monitoring"]
     async fn children_and_waits_are_part_of_the_trace() -> anyhow::Result<()> {
@@ -181,7 +180,6 @@ mod extended {
         Ok(())
     }
 
-    // OBS-5, OBS-6
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs monitoring"]
     async fn send_api_exports_whole_sampled_traces_over_https() -> anyhow::Result<()> {
@@ -217,7 +215,7 @@ mod extended {
         Ok(())
     }
 
-    // OBS-5
+    /// A failing collector loses only spans.
     #[tokio::test(flavor = "multi_thread")]
     async fn failing_or_hanging_collector_blocks_neither_delivery_nor_shutdown() -> anyhow::Result<()> {
         let (collector, mut host) = (Sink::start().await?, Harness::prepare(&[], "").await?);
@@ -240,7 +238,8 @@ mod extended {
         Ok(())
     }
 
-    // OBS-6
+    /// If an authenticated request has a valid `traceparent`, its trace continues in the `traceparent` of its messages
+    /// and steps, unless propagation is disabled. An invalid `traceparent` is ignored.
     #[tokio::test(flavor = "multi_thread")]
     async fn host_that_does_not_export_passes_the_context_on() -> anyhow::Result<()> {
         let (collector, mut host) = (Sink::start().await?, Harness::prepare(&[], "").await?);

@@ -51,7 +51,6 @@ fn compare(old: &str, new: &str) -> Vec<String> {
     findings
 }
 
-// COM-4
 #[tokio::test]
 async fn commands_only_grow() -> anyhow::Result<()> {
     let current = list().await?;

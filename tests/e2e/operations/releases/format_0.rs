@@ -61,7 +61,6 @@ async fn upgrade_and_finish(site: &Site, files: &Files) -> anyhow::Result<()> {
     finished.await.with_context(|| host.log_tail())
 }
 
-// COM-2
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_of_format_0_is_restored_and_converted() -> anyhow::Result<()> {
     let files = read_database(&release::directory("format-0"), None)?;
@@ -96,7 +95,6 @@ async fn long_migration_reports_its_progress() -> anyhow::Result<()> {
 
 forebay_testkit::on_backends! {
     [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-    // COM-2
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn database_is_converted_and_finished() -> anyhow::Result<()> {

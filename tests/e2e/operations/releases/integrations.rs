@@ -726,7 +726,6 @@ async fn finish_recordings(product: Option<Product>, ledger: Option<Product>) ->
     Ok(())
 }
 
-// COM-2
 #[forebay_testkit::apply(forebay_testkit::only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sqlite_database_repeats_no_write_at_its_destination() -> anyhow::Result<()> {
@@ -735,7 +734,6 @@ async fn sqlite_database_repeats_no_write_at_its_destination() -> anyhow::Result
 
 forebay_testkit::on_backends! {
     [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-    // COM-2
     #[tokio::test(flavor = "multi_thread")]
     async fn database_is_opened_and_finished() -> anyhow::Result<()> {
         finish_recordings(Backend::current().product(), Backend::current().product()).await

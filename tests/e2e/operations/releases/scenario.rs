@@ -296,7 +296,7 @@ async fn release_work(site: &Site, recording: &Value) -> anyhow::Result<()> {
     let token = text(&recording["token"])?;
     let url = format!("http://{}/own", site.receiver.address);
     site.call_with(token, "PATCH destinations/acme.own", json!({"url": url})).await?;
-    // An operator has paused this lane, so the tenant's token cannot open it (ACC-19).
+    // An operator has paused this lane, so the tenant's token cannot open it.
     site.call("POST lanes/gate", json!({"destination": "acme.own", "tenant": "acme", "gate": "open"})).await?;
     site.call("POST lanes/gate", json!({"destination": "ordered", "gate": "open"})).await?;
     for url in list(&recording["callbacks"]) {

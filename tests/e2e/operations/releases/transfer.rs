@@ -22,7 +22,8 @@ async fn forebay(site: &Site, arguments: &str, unset: &str) -> anyhow::Result<St
     run(command.envs(host.env.iter().filter(|(name, _)| *name != unset).cloned())).await
 }
 
-// MOV-1, MOV-2, MOV-4
+/// After `forebay migrate --to`, a host on the target continues all work of the SQLite store, with the same IDs and
+/// keys, and reports no rewind.
 #[forebay_testkit::apply(forebay_testkit::local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_deployment_finishes_its_work() -> anyhow::Result<()> {

@@ -108,7 +108,6 @@ fn turn(deltas: impl IntoIterator<Item = Value>, finish_reason: &str) -> Reply {
 mod extended {
     use super::*;
 
-    // GST-2, GST-7, STP-4
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn agent_streams_and_calls_tools_across_a_kill() -> anyhow::Result<()> {
@@ -140,7 +139,6 @@ mod extended {
         Ok(())
     }
 
-    // GST-2, GST-3, STP-4
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn csv_of_20_mb_is_imported_across_a_kill() -> anyhow::Result<()> {
@@ -179,7 +177,6 @@ mod extended {
         Ok(())
     }
 
-    // REC-1, CHD-4, GST-2, STP-4
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn sync_of_100_000_contacts_survives_kills() -> anyhow::Result<()> {

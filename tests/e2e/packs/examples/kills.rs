@@ -46,7 +46,6 @@ mod extended {
 
     forebay_testkit::on_backends! {
         [on_sqlite Sqlite, on_postgres Postgres]
-        // SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, RUN-1, RUN-2, ANS-1, CAN-1, STP-4
         #[tokio::test(flavor = "multi_thread")]
         #[ignore = "needs node"]
         async fn examples_finish_despite_kills() -> anyhow::Result<()> {

@@ -371,35 +371,34 @@ async fn races(pack: &str) -> anyhow::Result<()> {
     untidy_pages_delete_nothing_that_exists(&setup).await.context("untidy pages")
 }
 
-// SYN-2
+/// A record that has no usable key or row, or that the database refuses, is skipped and reported. It keeps no other
+/// record from being saved, and is never swept as missing.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node postgres"]
 async fn unusable_records_are_reported_in_typescript() -> anyhow::Result<()> {
     untidy_data(TYPESCRIPT).await
 }
 
-// SYN-2
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn unusable_records_are_reported_in_rust() -> anyhow::Result<()> {
     untidy_data(RUST).await
 }
 
-// SYN-1, SYN-3, SYN-4, RPT-3
+/// A round of a paged sync reports its pages, records and skipped records as its progress. A page or a late webhook
+/// does not undo a newer edit or deletion. A round deletes a row only if two whole listings have lacked it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node postgres"]
 async fn newer_state_wins_and_only_deletions_delete_in_typescript() -> anyhow::Result<()> {
     races(TYPESCRIPT).await
 }
 
-// SYN-1, SYN-3, SYN-4
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn newer_state_wins_and_only_deletions_delete_in_rust() -> anyhow::Result<()> {
     races(RUST).await
 }
 
-// SYN-1
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn cursor_that_repeats_fails_the_round_in_rust() -> anyhow::Result<()> {
@@ -410,7 +409,7 @@ async fn cursor_that_repeats_fails_the_round_in_rust() -> anyhow::Result<()> {
     setup.assert_equal(&[]).await
 }
 
-// SYN-4
+/// A round makes a mass deletion only if its input confirms that, and otherwise is not complete.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn mass_deletion_needs_confirmation_in_rust() -> anyhow::Result<()> {
@@ -426,7 +425,6 @@ async fn mass_deletion_needs_confirmation_in_rust() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SYN-2, SYN-4
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn record_that_loses_its_key_keeps_its_row_in_rust() -> anyhow::Result<()> {
@@ -440,7 +438,6 @@ async fn record_that_loses_its_key_keeps_its_row_in_rust() -> anyhow::Result<()>
     Ok(())
 }
 
-// APP-31
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn clear_deletes_more_than_a_page_of_rows_in_rust() -> anyhow::Result<()> {
@@ -454,7 +451,6 @@ async fn clear_deletes_more_than_a_page_of_rows_in_rust() -> anyhow::Result<()> 
     setup.assert_equal(&[]).await
 }
 
-// QUO-6
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn rounds_never_fill_the_quota() -> anyhow::Result<()> {
@@ -476,7 +472,9 @@ async fn rounds_never_fill_the_quota() -> anyhow::Result<()> {
     setup.assert_equal(&[]).await
 }
 
-// SYN-1
+/// After one round during which the provider's data does not change, the table equals that data, apart from the records
+/// that were reported as skipped or as unconfirmed deletions. This is true whatever duplicates, reordering, webhooks
+/// and kills came before.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn one_quiet_round_converges() -> anyhow::Result<()> {
@@ -486,7 +484,6 @@ async fn one_quiet_round_converges() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // SYN-1
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node postgres"]
     async fn one_quiet_round_converges_in_typescript() -> anyhow::Result<()> {
@@ -496,7 +493,6 @@ mod extended {
         Ok(())
     }
 
-    // SYN-1
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs postgres"]
     async fn one_quiet_round_converges_in_rust() -> anyhow::Result<()> {

@@ -31,7 +31,6 @@ async fn start_host(apis: [(&str, &Sink); 2]) -> anyhow::Result<Harness> {
     Ok(harness)
 }
 
-// ADM-5, CRD-1, STP-4
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
 async fn refund_bot_survives_a_kill_during_each_request() -> anyhow::Result<()> {

@@ -151,7 +151,6 @@ impl ContactSync {
 mod extended {
     use super::*;
 
-    // REC-1, CHD-4, TMR-3, STP-4
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn contacts_converge_despite_kills_edits_and_a_failed_run() -> anyhow::Result<()> {

@@ -35,7 +35,8 @@ fn succeed(client: &Client, line: &str) -> String {
     output
 }
 
-// ACC-3, ACC-20
+/// The role `application` includes `send` and `connect`. If its token is for all tenants, it also creates and deletes
+/// tenants, and sees when a deletion has finished.
 #[tokio::test(flavor = "multi_thread")]
 async fn application_creates_and_deletes_only_customers() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -83,7 +84,6 @@ async fn application_creates_and_deletes_only_customers() -> anyhow::Result<()> 
     Ok(())
 }
 
-// ACC-15, ACC-20
 #[tokio::test(flavor = "multi_thread")]
 async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -134,7 +134,8 @@ async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyho
     Ok(())
 }
 
-// ACC-20
+/// The role `application` gives no rights in a tenant that the configuration defines, nor to a start, signal or send
+/// that names no tenant, unless its token is limited to that tenant.
 #[tokio::test(flavor = "multi_thread")]
 async fn application_has_no_rights_in_the_operators_tenants() -> anyhow::Result<()> {
     let (mut harness, root) = start(&["scripted"], "").await?;
@@ -192,7 +193,6 @@ async fn application_has_no_rights_in_the_operators_tenants() -> anyhow::Result<
     Ok(())
 }
 
-// ACC-20, TEN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn recreated_tenant_has_no_more_than_a_new_one() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -221,7 +221,6 @@ async fn recreated_tenant_has_no_more_than_a_new_one() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-2
 #[tokio::test(flavor = "multi_thread")]
 async fn link_must_say_from_where_it_opens() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -242,7 +241,6 @@ async fn link_must_say_from_where_it_opens() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-21
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_token_does_not_undo_a_deactivation_or_a_removal() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -273,7 +271,9 @@ async fn deploy_token_does_not_undo_a_deactivation_or_a_removal() -> anyhow::Res
     Ok(())
 }
 
-// ACC-21
+/// The role `deploy` lists, previews, installs, activates and rolls back generations, and does nothing else. Unless the
+/// token also has the role `read`, its previews name the events that differ and their routes, but nothing that a flow
+/// has produced.
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_token_rolls_out_and_back_but_reads_nothing() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -309,7 +309,6 @@ async fn deploy_token_rolls_out_and_back_but_reads_nothing() -> anyhow::Result<(
     Ok(())
 }
 
-// ACC-21, DST-1
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_token_approves_no_statement() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;

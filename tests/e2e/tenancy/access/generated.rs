@@ -39,7 +39,6 @@ async fn request_received_by(listener: TcpListener) -> anyhow::Result<String> {
     Ok(tokio::try_join!(receive, whoami(&url))?.0)
 }
 
-// ACC-1
 #[tokio::test(flavor = "multi_thread")]
 async fn host_without_a_configured_token_requires_its_own() -> anyhow::Result<()> {
     let mut harness = Harness::start(&[]).await?;
@@ -66,7 +65,6 @@ async fn host_without_a_configured_token_requires_its_own() -> anyhow::Result<()
     Ok(())
 }
 
-// ACC-1
 #[tokio::test(flavor = "multi_thread")]
 async fn cli_sends_the_token_to_no_other_listener() -> anyhow::Result<()> {
     let mut harness = Harness::start(&[]).await?;

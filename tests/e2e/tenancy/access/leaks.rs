@@ -35,7 +35,9 @@ pub(super) fn log(harness: &Harness) -> String {
     std::fs::read_to_string(&harness.deployment.host.log).unwrap()
 }
 
-// ACC-9, CRD-9
+/// A tenant's token gets the status of a shared destination's response, but not its headers or body, whether through
+/// attempts, journals, recorded reads or fixtures. The token does not get the note, log, progress or failure message of
+/// a run that has seen such a response.
 #[tokio::test(flavor = "multi_thread")]
 async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -64,7 +66,6 @@ async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> 
     Ok(())
 }
 
-// ACC-9, ACC-17
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_is_hidden_if_it_may_quote_a_shared_destination() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -87,7 +88,8 @@ async fn progress_is_hidden_if_it_may_quote_a_shared_destination() -> anyhow::Re
     Ok(())
 }
 
-// CRD-1, CRD-9
+/// A `name=value` pair in the query of a base URL is masked like a credential before a response reaches a guest or a
+/// journal.
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_of_an_excerpt_neither_confirms_a_guess_nor_reveals_a_secret() -> anyhow::Result<()> {
     const TOKEN: &str = "sk_live_prefix_0123456789";
@@ -112,7 +114,6 @@ async fn cut_of_an_excerpt_neither_confirms_a_guess_nor_reveals_a_secret() -> an
     Ok(())
 }
 
-// OBS-12
 #[tokio::test(flavor = "multi_thread")]
 async fn untrusted_text_cannot_forge_log_lines_or_control_a_terminal() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[log]\nlevel = 'info,guest=info'\n").await?;
@@ -131,7 +132,7 @@ async fn untrusted_text_cannot_forge_log_lines_or_control_a_terminal() -> anyhow
     Ok(())
 }
 
-// ACC-14
+/// Only an operator of all tenants gets callback URLs unmasked.
 #[tokio::test(flavor = "multi_thread")]
 async fn callback_urls_are_masked_for_tokens_that_only_read() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[intake]\npublic_url = 'https://hooks.example.com'").await?;
@@ -156,7 +157,6 @@ async fn callback_urls_are_masked_for_tokens_that_only_read() -> anyhow::Result<
     Ok(())
 }
 
-// ACC-9
 #[tokio::test(flavor = "multi_thread")]
 async fn operational_events_are_hidden_from_the_tenant_that_sends_them() -> anyhow::Result<()> {
     let settings = "[operational_events]\ndestination = 'notifications'\ninterval_seconds = 1";
@@ -172,7 +172,8 @@ async fn operational_events_are_hidden_from_the_tenant_that_sends_them() -> anyh
     Ok(())
 }
 
-// NTF-3
+/// A tenant's token can neither see, change nor pause notifications, and changing one needs the role `operate` for all
+/// tenants.
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_belong_to_the_operator() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[notifications]\ndestination = 'notifications'").await?;
@@ -202,7 +203,9 @@ async fn notifications_belong_to_the_operator() -> anyhow::Result<()> {
     wait_for(&root, &message, |message| message["state"] == "published").await.map(drop)
 }
 
-// ACC-10
+/// Once a pack has been taken from a tenant, the tenant's tokens can neither change the pack's runs, messages and
+/// lanes, nor reach its settings and state. The pack's runs and timers for that tenant are postponed until the tenant
+/// has the pack again.
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_pack_cannot_be_put_to_work() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -228,14 +231,15 @@ async fn removed_pack_cannot_be_put_to_work() -> anyhow::Result<()> {
 
     root.expect(200, "PATCH tenants/demo", json!({"packs": ["scripted"]})).await;
     wait_for(&root, &timer, |timer| timer["state"] == "handed_off").await?;
-    // An emitted message to a shared destination is never the tenant's to redrive (ACC-16).
+    // An emitted message to a shared destination is never the tenant's to redrive.
     for ((line, row), client) in batches.into_iter().zip([&tenant, &root]) {
         assert_eq!(client.expect(200, line, json!({"ids": [id(row)]})).await["applied"], 1, "{line}");
     }
     Ok(())
 }
 
-// ACC-11
+/// An error that a tenant can read names no address that the tenant did not supply, and does not distinguish an
+/// internal host name from one that does not exist. The host's log has the cause.
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_reveal_neither_internal_names_nor_addresses() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -261,7 +265,6 @@ async fn errors_reveal_neither_internal_names_nor_addresses() -> anyhow::Result<
     Ok(())
 }
 
-// TEN-6, TEN-11
 #[tokio::test(flavor = "multi_thread")]
 async fn new_tenant_inherits_neither_rate_limit_debt_nor_backoff() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -288,7 +291,8 @@ async fn new_tenant_inherits_neither_rate_limit_debt_nor_backoff() -> anyhow::Re
     Ok(())
 }
 
-// ACC-13
+/// Requests with a wrong, revoked or expired token are counted, logged at a bounded rate without the token, and
+/// throttled. They never cause a valid token to be refused, and hold nothing but an anonymous connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_tokens_are_throttled_and_logged_without_locking_out_valid_ones() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;

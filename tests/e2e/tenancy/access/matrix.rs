@@ -182,7 +182,8 @@ async fn assert_unauthorized(attacks: &[Attack], invalid: &[Client]) {
     }
 }
 
-// ACC-1, ACC-2, ACC-20, APP-9
+/// Every API operation requires a role, by default `admin` for all tenants. A token that is limited to a tenant neither
+/// reads nor changes the data of another, whether through lists, IDs, batches or statistics.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     let (harness, root) = start(&["github"], "").await?;
@@ -288,7 +289,6 @@ fn add_fields(document: &Value, schema: &Value, names: &mut BTreeSet<String>) {
     }
 }
 
-// ACC-16
 #[tokio::test(flavor = "multi_thread")]
 async fn every_option_has_a_stated_role() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -319,7 +319,6 @@ async fn every_option_has_a_stated_role() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-16
 #[tokio::test(flavor = "multi_thread")]
 async fn every_restricted_option_refuses_lesser_tokens() -> anyhow::Result<()> {
     let (harness, root) = start(&["github"], "").await?;
@@ -353,7 +352,8 @@ async fn every_restricted_option_refuses_lesser_tokens() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-6, APP-9
+/// The role `connect` can list, read and delete connections, and create their links. It can neither read nor change a
+/// credential or an app.
 #[tokio::test]
 async fn connect_role_reaches_only_links_and_connections() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;

@@ -7,7 +7,7 @@ use super::leaks::{id, script, send, wait_for};
 use super::roles::{activate_with, admitted, waiting_run};
 use super::*;
 
-// ACC-16
+/// Any option of a replay other than `dry_run` needs an operator of all tenants.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_repeats_no_write_by_replaying() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -31,7 +31,7 @@ async fn tenant_repeats_no_write_by_replaying() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-16
+/// At a shared destination, a tenant's token cannot resolve, redrive or replay an uncertain attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_neither_repeats_nor_skips_a_shared_delivery() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -59,7 +59,6 @@ async fn tenant_neither_repeats_nor_skips_a_shared_delivery() -> anyhow::Result<
     Ok(())
 }
 
-// ACC-16, HLD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_resolves_only_its_own_runs_at_its_own_account() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -97,7 +96,6 @@ async fn tenant_resolves_only_its_own_runs_at_its_own_account() -> anyhow::Resul
     Ok(())
 }
 
-// ACC-15
 #[tokio::test(flavor = "multi_thread")]
 async fn manifest_says_whether_callers_may_name_a_source() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -110,7 +108,6 @@ async fn manifest_says_whether_callers_may_name_a_source() -> anyhow::Result<()>
     Ok(())
 }
 
-// TMR-6, APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn application_controls_only_what_belongs_to_connections() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;

@@ -11,7 +11,8 @@ fn requests<const N: usize>(requests: [(&str, Value); N]) -> Vec<(String, Value)
     requests.into_iter().map(|(line, body)| (line.to_owned(), body)).collect()
 }
 
-// ACC-16
+/// A tenant's token changes only messages that it has sent or that go to the tenant's own destinations, and only the
+/// gates of those destinations.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_leaves_the_work_of_packs_and_operators_alone() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -50,7 +51,8 @@ async fn tenant_leaves_the_work_of_packs_and_operators_alone() -> anyhow::Result
     Ok(())
 }
 
-// ACC-19
+/// A tenant's token can neither change nor hide what an operator has set, although it can rotate the secrets of an
+/// operator's credential.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -118,7 +120,6 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-19
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_operator_repairs_a_damaged_document() -> anyhow::Result<()> {
     let (mut harness, root) = start(&["scripted"], "").await?;
@@ -147,7 +148,6 @@ async fn only_an_operator_repairs_a_damaged_document() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-19
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_tenant_has_stored_earlier_hides_nothing_of_the_operators() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
@@ -170,7 +170,6 @@ async fn what_a_tenant_has_stored_earlier_hides_nothing_of_the_operators() -> an
     Ok(())
 }
 
-// ACC-19
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_replays_nothing_that_was_given_up_or_is_a_child() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -191,7 +190,6 @@ async fn tenant_replays_nothing_that_was_given_up_or_is_a_child() -> anyhow::Res
     Ok(())
 }
 
-// ACC-16
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_chooses_no_lane_and_no_header_at_a_shared_destination() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -215,7 +213,6 @@ async fn tenant_chooses_no_lane_and_no_header_at_a_shared_destination() -> anyho
     Ok(())
 }
 
-// ACC-19
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_cannot_undo_a_postponement() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -229,7 +226,6 @@ async fn tenant_cannot_undo_a_postponement() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-19
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_cannot_patch_a_secret_into_a_tenants_credential() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -243,7 +239,6 @@ async fn operator_cannot_patch_a_secret_into_a_tenants_credential() -> anyhow::R
     Ok(())
 }
 
-// ACC-16
 #[tokio::test(flavor = "multi_thread")]
 async fn send_with_an_unlisted_field_is_refused() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -267,7 +262,8 @@ async fn send_with_an_unlisted_field_is_refused() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-19
+/// A tenant's destination uses an operator's credential or secret only if an operator has named it in that destination.
+/// Otherwise the destination's messages wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_gets_nothing_of_the_operators_by_naming_it_first() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -292,7 +288,6 @@ async fn tenant_gets_nothing_of_the_operators_by_naming_it_first() -> anyhow::Re
     Ok(())
 }
 
-// ACC-19
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_changes_only_its_own_limits() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -311,7 +306,8 @@ async fn tenant_changes_only_its_own_limits() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SND-2
+/// The keys that a tenant's own tokens use are separate from those of other tokens, and so are their keys for runs and
+/// signals.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_uses_up_no_idempotency_key_of_the_operator() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -332,7 +328,6 @@ async fn tenant_uses_up_no_idempotency_key_of_the_operator() -> anyhow::Result<(
     Ok(())
 }
 
-// ACC-16
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_cancels_only_the_runs_that_it_has_started() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;

@@ -5,7 +5,9 @@ use super::leaks::{id, log, script, send, wait_for};
 use super::roles::waiting_run;
 use super::*;
 
-// ACC-17
+/// The role `monitor` sees events, runs, messages, metrics and the configuration. It gets their names, sizes and
+/// statuses, but no keys, tags, bodies, headers, paths of steps, results, logs, progress, failure messages, records or
+/// settings.
 #[tokio::test(flavor = "multi_thread")]
 async fn monitor_sees_runs_without_payloads() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -29,7 +31,8 @@ async fn monitor_sees_runs_without_payloads() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-18
+/// A payload is shown to a token with the role `read` only after a durable audit entry, which identical reads within
+/// ten minutes may share. If the entry cannot be stored, only `admin.token` can still inspect payloads.
 #[tokio::test(flavor = "multi_thread")]
 async fn reading_a_payload_is_audited() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -61,7 +64,7 @@ async fn reading_a_payload_is_audited() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RND-3
+/// Only an admin of all tenants gets a seed, and each such export is audited.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_admin_exports_a_seed_and_only_a_spent_one() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -80,7 +83,6 @@ async fn only_an_admin_exports_a_seed_and_only_a_spent_one() -> anyhow::Result<(
     Ok(())
 }
 
-// RND-3
 #[tokio::test(flavor = "multi_thread")]
 async fn preview_shows_no_value_that_a_run_has_yet_to_draw() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -102,7 +104,6 @@ async fn preview_shows_no_value_that_a_run_has_yet_to_draw() -> anyhow::Result<(
     Ok(())
 }
 
-// ACC-2
 #[tokio::test(flavor = "multi_thread")]
 async fn cursors_and_positions_reveal_nothing_of_other_tenants() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
@@ -123,7 +124,8 @@ async fn cursors_and_positions_reveal_nothing_of_other_tenants() -> anyhow::Resu
     Ok(())
 }
 
-// OBS-15
+/// Each tenant's guests write to a host's log at a bounded rate. The host reports when it omits lines, and never omits
+/// one tenant's lines because of another's.
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_log_has_a_rate_per_tenant() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[log]\nlevel = 'info,guest=info'\n").await?;

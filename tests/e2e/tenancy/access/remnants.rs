@@ -5,7 +5,8 @@
 
 use super::*;
 
-// REW-9
+/// Once a rewind is recorded, the API tokens that existed are refused until an admin resumes them. The admin token
+/// works, and so do the tokens that are created afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_tokens_wait_for_a_review() -> anyhow::Result<()> {
     let (mut harness, root) = start(&[], "").await?;
@@ -32,7 +33,6 @@ async fn restored_tokens_wait_for_a_review() -> anyhow::Result<()> {
     Ok(())
 }
 
-// REW-9
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_token_stays_refused_after_a_rewind_that_the_host_notices() -> anyhow::Result<()> {
     let (mut harness, root) = start(&[], "").await?;
@@ -57,7 +57,6 @@ async fn revoked_token_stays_refused_after_a_rewind_that_the_host_notices() -> a
     Ok(())
 }
 
-// ACC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_name_inherits_no_bindings_or_gates() -> anyhow::Result<()> {
     let configured = format!("[destinations.erp]\nurl = '{UNREACHABLE_URL}'\n");
@@ -89,7 +88,6 @@ async fn reused_name_inherits_no_bindings_or_gates() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-1
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_reaches_created_tokens_apart_from_a_successor() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;

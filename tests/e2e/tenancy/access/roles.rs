@@ -53,7 +53,8 @@ pub(super) async fn admitted(client: &Client, requests: &[(String, Value)]) -> V
     admitted
 }
 
-// ACC-10
+/// Changing a message that a run has emitted needs the rights to that run, and in general changing a part needs the
+/// rights to the whole.
 #[tokio::test(flavor = "multi_thread")]
 async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -85,7 +86,7 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
     assert_eq!(wrongly, [""; 0]);
 
     root.expect(200, "PATCH tenants/demo", json!({"packs": ["scripted"]})).await;
-    // The others would change what belongs to the pack (ACC-16).
+    // The others would change what belongs to the pack.
     let reads_and_settings = requests.iter().map(|(line, _)| line.clone());
     let expected =
         Vec::from_iter(reads_and_settings.filter(|line| line.starts_with("GET") || line.starts_with("PATCH")));
@@ -93,7 +94,6 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-15, CHD-4
 #[tokio::test(flavor = "multi_thread")]
 async fn application_reaches_the_successors_of_its_own_runs_only() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -113,7 +113,8 @@ async fn application_reaches_the_successors_of_its_own_runs_only() -> anyhow::Re
     Ok(())
 }
 
-// ACC-9, ACC-15, ACC-17, RUN-7
+/// The role `send` can read and list the runs of offered flows that were started through the API, and the runs of
+/// connections' schedules, with their result, error and progress. It can read no other run, and no execution.
 #[tokio::test(flavor = "multi_thread")]
 async fn application_reads_the_error_and_progress_of_the_runs_that_it_may_start() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -154,7 +155,8 @@ async fn application_reads_the_error_and_progress_of_the_runs_that_it_may_start(
     Ok(())
 }
 
-// ACC-2, ACC-14, URL-2
+/// A token without the role `read` gets no payloads and no responses of destinations, apart from the results of the
+/// runs that it may start.
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_show_no_more_than_the_role_may_read() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[intake]\npublic_url = 'https://hooks.example.com'").await?;
@@ -198,7 +200,8 @@ async fn responses_show_no_more_than_the_role_may_read() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-15
+/// A token can start only the flows, and send only the signals, that the pack's manifest offers to the API, unless it
+/// belongs to an operator of all tenants.
 #[tokio::test(flavor = "multi_thread")]
 async fn applications_reach_only_the_flows_and_signals_that_a_pack_offers() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -219,7 +222,6 @@ async fn applications_reach_only_the_flows_and_signals_that_a_pack_offers() -> a
     Ok(())
 }
 
-// ACC-15
 #[tokio::test(flavor = "multi_thread")]
 async fn application_keeps_its_runs_when_their_flow_is_no_longer_offered() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -243,7 +245,7 @@ async fn application_keeps_its_runs_when_their_flow_is_no_longer_offered() -> an
     Ok(())
 }
 
-// ADM-9
+/// No rule in a manifest can read or keep a header that carries a secret.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_rule_of_a_manifest_reaches_a_secret() -> anyhow::Result<()> {
     let (harness, root) = start(&["github"], "").await?;

@@ -15,7 +15,6 @@ async fn call(harness: &Harness, root: &Client, destination: &str) -> anyhow::Re
     Ok(event["runs"][0]["result"][0].take())
 }
 
-// APP-23
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_secret_is_no_mask() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -28,7 +27,8 @@ async fn stored_secret_is_no_mask() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CRD-1
+/// If a tenant's token has chosen the secret and the destination is shared, a response with a copy is not masked but
+/// fails its step or read, so that no flow sees an edited response.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_credential_cannot_edit_a_shared_response() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -51,7 +51,6 @@ async fn tenants_credential_cannot_edit_a_shared_response() -> anyhow::Result<()
     Ok(())
 }
 
-// CRD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn short_secret_is_masked_as_a_word() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -69,7 +68,6 @@ async fn short_secret_is_masked_as_a_word() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-14
 #[tokio::test(flavor = "multi_thread")]
 async fn callback_url_in_a_binary_body_is_masked() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[intake]\npublic_url = 'https://hooks.example.com'").await?;
@@ -87,7 +85,6 @@ async fn callback_url_in_a_binary_body_is_masked() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-17
 #[tokio::test(flavor = "multi_thread")]
 async fn monitor_neither_sees_nor_confirms_keys() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -123,7 +120,8 @@ async fn monitor_neither_sees_nor_confirms_keys() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CRD-3
+/// At a shared destination, a credential that a tenant's token has defined replaces only `authorization`. The other
+/// headers of the flow and of the destination, and the idempotency header, take precedence over it.
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_credential_replaces_only_authorization() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
@@ -149,7 +147,6 @@ async fn tenants_credential_replaces_only_authorization() -> anyhow::Result<()> 
     Ok(())
 }
 
-// CRD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn conventional_password_is_no_secret() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;

@@ -171,7 +171,6 @@ impl Scene {
     }
 }
 
-// APP-4, APP-5
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()> {
     let scene = Scene::start().await?;
@@ -236,7 +235,6 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
     Ok(())
 }
 
-// APP-6, APP-9, APP-15
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_cannot_claim_anothers_account() -> anyhow::Result<()> {
     let mut harness = Host::prepare_with_route(ROUTES).await?;
@@ -302,7 +300,6 @@ async fn tenant_cannot_claim_anothers_account() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-4, APP-7
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_cannot_make_the_host_redirect_or_leak_the_secret() -> anyhow::Result<()> {
     let scene = Scene::start().await?;
@@ -330,7 +327,7 @@ async fn tenant_cannot_make_the_host_redirect_or_leak_the_secret() -> anyhow::Re
     Ok(())
 }
 
-// APP-3
+/// Over HTTPS, no other site can plant the cookie that identifies the browser that opened a link.
 #[tokio::test(flavor = "multi_thread")]
 async fn planted_cookie_does_not_connect_a_victim() -> anyhow::Result<()> {
     const PUBLIC_URL: &str = "https://hooks.example";
@@ -355,7 +352,6 @@ async fn planted_cookie_does_not_connect_a_victim() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-21
 #[tokio::test(flavor = "multi_thread")]
 async fn signature_counts_for_only_one_account() -> anyhow::Result<()> {
     let scene = Scene::start().await?;
@@ -378,7 +374,7 @@ async fn signature_counts_for_only_one_account() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ADM-9, ANS-3
+/// A secret that a handshake uses for signing, or receives in a URL, is used for nothing else.
 #[tokio::test(flavor = "multi_thread")]
 async fn handshake_signs_neither_with_the_client_secret_nor_a_jwt() -> anyhow::Result<()> {
     const JWT: &str = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0";
@@ -397,7 +393,6 @@ async fn handshake_signs_neither_with_the_client_secret_nor_a_jwt() -> anyhow::R
 mod smoke {
     use super::*;
 
-    // APP-2, APP-3
     #[tokio::test(flavor = "multi_thread")]
     async fn link_and_state_cannot_be_replayed_swapped_or_passed_on() -> anyhow::Result<()> {
         let mut scene = Scene::start().await?;

@@ -146,7 +146,6 @@ fn application_has_fewer_than_40_lines() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // APP-1, APP-3, APP-6, APP-10, APP-15, APP-17, APP-19
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs browser node oauth"]
     async fn customers_connect_share_one_url_and_disconnect() -> anyhow::Result<()> {

@@ -59,7 +59,6 @@ async fn check_roles(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-17, APP-19
 #[tokio::test(flavor = "multi_thread")]
 async fn parked_events_are_shown_discarded_and_handed_over_once_across_a_crash() -> anyhow::Result<()> {
     let mut host = Host::start_with_route(ROUTE).await?;
@@ -108,7 +107,6 @@ async fn parked_events_are_shown_discarded_and_handed_over_once_across_a_crash()
     Ok(())
 }
 
-// APP-18, OBS-7
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_events_are_reported_to_the_operator() -> anyhow::Result<()> {
     let harness = Host::prepare_with_route(ROUTE).await?;

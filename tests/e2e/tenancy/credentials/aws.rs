@@ -46,7 +46,8 @@ fn sqs(action: &str, body: &Value) -> Value {
 mod smoke {
     use super::*;
 
-    // CRD-16, CRD-17
+    /// With an AWS access key, the host signs each hop of a message, step or read when it sends that hop. Echoes of the
+    /// signature and the session token are masked, also in the encodings of AWS's own errors.
     #[tokio::test(flavor = "multi_thread")]
     async fn each_hop_and_read_is_signed_and_echoes_are_masked() -> anyhow::Result<()> {
         const TOKEN: &str = "session/token+of/a/role==";
@@ -95,7 +96,6 @@ mod smoke {
 mod extended {
     use super::*;
 
-    // CRD-16
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs s3"]
     async fn moto_accepts_steps_blobs_and_messages() -> anyhow::Result<()> {
@@ -154,7 +154,6 @@ mod extended {
         Ok(())
     }
 
-    // CRD-16, GST-14
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs s3"]
     async fn moto_accepts_the_requests_of_the_aws_sdk_for_rust() -> anyhow::Result<()> {

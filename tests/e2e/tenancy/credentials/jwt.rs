@@ -56,7 +56,7 @@ impl Setup {
     }
 }
 
-// CRD-14, CRD-15
+/// The host signs JWTs for the JWT bearer grant, for `private_key_jwt` and for installation tokens.
 #[tokio::test]
 #[ignore = "needs node oauth"]
 async fn signed_jwts_are_accepted_by_independent_libraries() -> anyhow::Result<()> {

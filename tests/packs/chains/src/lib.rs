@@ -2,7 +2,7 @@
 //!
 //! Each request names the release of its code in `user-agent`, which does not keep a drain from moving the run.
 //! Pauses count from the receiver's time, which is in each response. A sleep for a duration would last for hours if it
-//! began while the host's clock was ahead (TL-12).
+//! began while the host's clock was ahead.
 
 use std::time::Duration;
 

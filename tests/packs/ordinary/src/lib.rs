@@ -81,7 +81,8 @@ mod tests {
         host.flow(&start_event("do", &action)).unwrap().unwrap()
     }
 
-    // GST-14: the host also compares each run with its replay.
+    /// In a Rust pack, the standard library's clocks and randomness are those of the run. The host also compares each
+    /// run with its replay.
     #[test]
     fn clocks_are_those_of_the_run_and_ids_differ() {
         let mut host = TestHost::new();
@@ -91,7 +92,6 @@ mod tests {
         assert_ne!(run(&mut host, "id").note.unwrap(), ids[0]);
     }
 
-    // GST-14
     #[test]
     fn maps_work_in_every_call_and_shift_no_random_value() {
         assert_eq!(run(&mut TestHost::new(), "id").note, run(&mut TestHost::new(), "map and id").note);
@@ -99,7 +99,6 @@ mod tests {
         assert_eq!(run(&mut host, "read").result(), Ok(7));
     }
 
-    // GST-14, GST-3
     #[test]
     fn output_is_logged_once_in_lines_and_within_the_limit() {
         let mut host = TestHost::new();
@@ -110,7 +109,7 @@ mod tests {
         assert_eq!(host.logged().last().unwrap().1.len(), 2_048);
     }
 
-    // GST-14
+    /// Using a file, a socket, a thread or a blocking sleep fails with a message that says what to use instead.
     #[test]
     fn failures_are_permanent_and_say_where_or_what_to_use() {
         let cases = [

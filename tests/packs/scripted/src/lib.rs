@@ -746,7 +746,6 @@ mod tests {
         Ok(serde_json::from_str(&output.note.unwrap()).unwrap())
     }
 
-    // GST-15
     #[test]
     fn shared_scenarios_end_as_on_a_real_host() {
         let scenarios: BTreeMap<String, Value> = serde_json::from_str(include_str!("../../scenarios.json")).unwrap();

@@ -63,7 +63,6 @@ fn concurrent_chains_advance_independently() {
     assert_eq!(paths(&host), ["/first?n=0", "/first?n=1", "/second?q=fast", "/second?q=slow"]);
 }
 
-// STP-15
 #[cfg_attr(test, test)]
 fn race_goes_to_the_first_response_and_aborts_the_other() {
     let mut host = host(&[("a", 5), ("b", 2), ("last", 10)]);
@@ -72,7 +71,6 @@ fn race_goes_to_the_first_response_and_aborts_the_other() {
     assert_eq!(Vec::from_iter(host.requests().iter().map(|request| request.is_aborted)), [true, false, false]);
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn pool_refills_as_soon_as_a_step_completes() {
     assert_eq!(
@@ -174,7 +172,6 @@ fn builder_keeps_one_content_type_and_a_valid_query() {
     assert_eq!(request.headers, [Header::new("content-type", "c/d+json")]);
 }
 
-// DST-12
 #[cfg_attr(test, test)]
 fn only_a_statement_puts_the_reason_of_a_refusal_into_its_failure() {
     let body = serde_json::json!({"code": "23505", "row": 1, "reason": "why", "message": "secret"});

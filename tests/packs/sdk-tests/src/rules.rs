@@ -31,7 +31,6 @@ fn rejection(result: Result<String, RunFailure>) -> String {
     message
 }
 
-// SLP-2, STP-15
 #[cfg_attr(test, test)]
 fn timeout_ends_a_slow_call_and_is_a_permanent_failure() {
     let mut host = api(&[(200, 5)]);
@@ -40,7 +39,6 @@ fn timeout_ends_a_slow_call_and_is_a_permanent_failure() {
     assert_eq!((&*attempts(&host), host.elapsed()), ("/a!", MILLISECOND * 500));
 }
 
-// SLP-2
 #[cfg_attr(test, test)]
 fn fallback_that_starts_later_wins() {
     let mut host = api(&[(200, 5), (201, 1)]);
@@ -54,7 +52,6 @@ fn fallback_that_starts_later_wins() {
     assert_eq!((result.as_deref(), &*attempts(&host)), (Ok("201"), "/a! /b"));
 }
 
-// SLP-2
 #[cfg_attr(test, test)]
 fn timeouts_share_the_timer_and_span_several_steps() {
     let mut host = api(&[(200, 9), (200, 2), (200, 2), (200, 2), (200, 2)]);
@@ -72,7 +69,6 @@ fn timeouts_share_the_timer_and_span_several_steps() {
     assert_eq!((&*attempts(&host), host.elapsed()), ("/a! /b /b /b /b!", SECOND * 7));
 }
 
-// SLP-2
 #[cfg_attr(test, test)]
 fn timeout_stands_still_during_an_outage_and_is_a_step_only_if_it_fires() {
     let mut host = api(&[[(503, 1); 105].as_slice(), &[(200, 1), (400, 0)]].concat());
@@ -86,7 +82,6 @@ fn timeout_stands_still_during_an_outage_and_is_a_step_only_if_it_fires() {
     assert!(host.elapsed() > SECOND * 3_600);
 }
 
-// STP-15
 #[cfg_attr(test, test)]
 fn aborted_write_does_not_land_after_a_newer_one() {
     let mut host = api(&[(503, 0), (200, 0), (200, 0)]);
@@ -95,7 +90,6 @@ fn aborted_write_does_not_land_after_a_newer_one() {
     assert_eq!(attempts(&host), "/old! /new");
 }
 
-// STP-15
 #[cfg_attr(test, test)]
 fn error_aborts_the_other_requests_unless_the_join_waits_for_them() {
     let mut host = api(&[(400, 1), (200, 5), (400, 1), (200, 5)]);
@@ -104,7 +98,6 @@ fn error_aborts_the_other_requests_unless_the_join_waits_for_them() {
     assert_eq!(attempts(&host), "/a /b! /c /d");
 }
 
-// STP-15
 #[cfg_attr(test, test)]
 fn dropped_set_of_futures_aborts_its_requests() {
     let mut host = api(&[(200, 3), (200, 1), (200, 2)]);
@@ -116,7 +109,6 @@ fn dropped_set_of_futures_aborts_its_requests() {
     assert_eq!(attempts(&host), "/a! /b /c!");
 }
 
-// STP-4, STP-15
 #[cfg_attr(test, test)]
 fn asking_again_aborts_nothing_and_may_follow_sleeps_and_timeouts() {
     let mut host = api(&[(201, 0), (202, 1), (200, 60), (200, 1)]);
@@ -133,7 +125,6 @@ fn asking_again_aborts_nothing_and_may_follow_sleeps_and_timeouts() {
     assert_eq!((result.as_deref(), &*attempts(&host)), (Ok("null"), "/write /stream /slow /stream"));
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn branches_go_on_beside_an_unrelated_timeout() {
     let mut host = api(&[(200, 2); 6]);
@@ -146,7 +137,6 @@ fn branches_go_on_beside_an_unrelated_timeout() {
     assert_eq!(attempts(&host), "/read /read /read /write /write /write");
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn detached_request_is_sent_whether_the_flow_returns_or_fails() {
     struct Unlock<'a>(&'a Context);
@@ -167,7 +157,6 @@ fn detached_request_is_sent_whether_the_flow_returns_or_fails() {
     assert_eq!(attempts(&host), ["/unlock"; 4].join(" "));
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn request_that_was_polled_and_never_dropped_is_sent() {
     let mut host = api(&[(503, 1), (200, 1)]);
@@ -179,7 +168,6 @@ fn request_that_was_polled_and_never_dropped_is_sent() {
     assert_eq!(attempts(&host), "/a /a");
 }
 
-// STP-5
 #[cfg_attr(test, test)]
 fn request_chooses_its_retries() {
     let mut host = api(&[[(401, 0)].as_slice(), &[(503, 0); 9], &[(200, 0)]].concat());
@@ -198,7 +186,6 @@ fn request_chooses_its_retries() {
     assert_eq!(attempts(&host), "/login /allow /fetch /n /n /t /t /t /default /default /default");
 }
 
-// CAN-1
 #[cfg_attr(test, test)]
 fn cancelled_loop_that_ignores_errors_sends_nothing_more() {
     let mut host = api(&[(200, 1); 40]).cancel().after(MILLISECOND * 4_500);
@@ -210,7 +197,6 @@ fn cancelled_loop_that_ignores_errors_sends_nothing_more() {
     assert_eq!((&*host.logged()[0].1, host.requests().len()), ("5", 5));
 }
 
-// CAN-1
 #[cfg_attr(test, test)]
 fn compensation_shields_exactly_its_own_steps() {
     let mut host = api(&[(200, 1); 4]).cancel().after(SECOND);
@@ -228,7 +214,6 @@ fn compensation_shields_exactly_its_own_steps() {
     assert_eq!((&*host.logged()[0].1, &*attempts(&host)), ("[true, false, false]", "/nested /inside"));
 }
 
-// CAN-1
 #[cfg_attr(test, test)]
 fn output_after_a_cancellation_needs_a_compensation() {
     fn send(ctx: &Context) {
@@ -267,7 +252,6 @@ impl Connector for Countdown {
     }
 }
 
-// CHD-4
 #[cfg_attr(test, test)]
 fn flow_continues_any_number_of_times_and_the_last_run_has_the_result() {
     let mut host = TestHost::new();
@@ -276,7 +260,6 @@ fn flow_continues_any_number_of_times_and_the_last_run_has_the_result() {
     assert_eq!((host.state(), host.successors().len()), (Some(25), 24));
 }
 
-// CHD-4, CAN-1
 #[cfg_attr(test, test)]
 fn cancelled_run_does_not_continue() {
     let mut host = TestHost::new().cancel().after(MILLISECOND * 2_500);
@@ -284,7 +267,6 @@ fn cancelled_run_does_not_continue() {
     assert_eq!((output.unwrap_err().is_cancelled(), host.successors().len()), (true, 2));
 }
 
-// GST-8
 #[cfg_attr(test, test)]
 fn value_that_json_cannot_hold_is_refused() {
     #[derive(serde::Serialize)]
@@ -308,7 +290,6 @@ fn value_that_json_cannot_hold_is_refused() {
     assert_eq!(result, Ok(format!(r#"[{{"Range":{{"low":null}}}},{},{{"7":0.5}}]"#, u128::MAX)));
 }
 
-// GST-8
 #[cfg_attr(test, test)]
 fn half_of_a_surrogate_pair_is_refused_or_passed_on() {
     for json in [r#""\ud83d""#, r#""\ude00""#, r#""\ud83d\u0041""#] {
@@ -318,7 +299,6 @@ fn half_of_a_surrogate_pair_is_refused_or_passed_on() {
     }
 }
 
-// GST-8, HTP-8
 #[cfg_attr(test, test)]
 fn cookies_and_repeated_headers_survive() {
     let login = HttpResponse::empty(200).header("set-cookie", "a=1").header("set-cookie", "b=2");
@@ -348,13 +328,11 @@ async fn race_signals(ctx: &Context, count: usize) -> Result<String, Failure> {
     Ok(bodies.join(" "))
 }
 
-// SIG-1
 #[cfg_attr(test, test)]
 fn loop_of_races_sees_signals_in_the_order_of_their_arrival() {
     assert_eq!(run!(signalled("b1 a1 a2 b2"), |ctx| race_signals(ctx, 4).await?).as_deref(), Ok(r#""b1 a1 a2 b2""#));
 }
 
-// SIG-1
 #[cfg_attr(test, test)]
 fn signals_of_dropped_waits_keep_their_order() {
     let result = run!(signalled("c1 b1 a1 a2 b2"), |ctx| {
@@ -367,7 +345,6 @@ fn signals_of_dropped_waits_keep_their_order() {
     assert_eq!(result.as_deref(), Ok(r#""c1 b1 a1 a2 b2""#));
 }
 
-// SIG-1
 #[cfg_attr(test, test)]
 fn signals_of_waits_that_are_kept_across_races_keep_their_order() {
     let result = run!(signalled("a1 c1 b1 d1"), |ctx| {
@@ -384,7 +361,6 @@ fn signals_of_waits_that_are_kept_across_races_keep_their_order() {
     assert_eq!(result.as_deref(), Ok(r#""a1 c1 b1 d1""#));
 }
 
-// GST-8
 #[cfg_attr(test, test)]
 fn state_that_cannot_be_stored_is_refused_at_once() {
     let mut host = TestHost::new();
@@ -393,7 +369,6 @@ fn state_that_cannot_be_stored_is_refused_at_once() {
     assert_eq!(host.state(), Some("x".repeat(1_022)));
 }
 
-// REC-1
 #[cfg_attr(test, test)]
 fn records_are_written_read_and_listed_in_pages() {
     let mut host = TestHost::new().record("other", &0);
@@ -414,7 +389,6 @@ fn records_are_written_read_and_listed_in_pages() {
     assert_eq!(result.as_deref(), Ok(r#"[[[0,1],[3,4]],["c/1","c/4"],null]"#));
 }
 
-// REC-1
 #[cfg_attr(test, test)]
 fn conflict_changes_nothing_and_earlier_writes_outlast_the_failure() {
     let mut host = TestHost::new().record("a", &1).record("b", &1);

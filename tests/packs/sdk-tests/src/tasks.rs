@@ -19,7 +19,6 @@ fn tasks_run_beside_the_flow_and_may_spawn_others() {
     assert_eq!((result.as_deref(), host.elapsed()), (Ok("201"), SECOND * 5));
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn task_that_nobody_awaits_makes_its_requests_but_does_not_hold_the_run() {
     let mut host = api(&[(200, 1); 4]);
@@ -34,7 +33,7 @@ fn task_that_nobody_awaits_makes_its_requests_but_does_not_hold_the_run() {
     assert_eq!(host.logged(), []);
 }
 
-// STP-12
+/// Code that nobody awaits continues after up to five minutes of sleep.
 #[cfg_attr(test, test)]
 fn task_that_nobody_awaits_goes_on_after_a_pause_and_never_early() {
     let mut host = api(&[(200, 1); 2]);
@@ -62,7 +61,6 @@ fn task_that_nobody_awaits_goes_on_after_a_pause_and_never_early() {
     assert_eq!((output.unwrap().note.as_deref(), host.elapsed()), (Some("late"), SECOND * 2));
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn task_that_nobody_awaits_goes_on_after_a_call_and_finishes_its_compensation() {
     let mut host = api(&[(200, 1); 2]);
@@ -76,7 +74,6 @@ fn task_that_nobody_awaits_goes_on_after_a_call_and_finishes_its_compensation() 
     assert_eq!((&*attempts(&host), host.elapsed()), ("/a /b", SECOND * 602));
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn task_that_waits_or_sleeps_for_long_is_left_behind_with_a_warning() {
     async fn repeat(pause: Duration, path: Option<&str>) -> Result<(), Failure> {
@@ -98,7 +95,6 @@ fn task_that_waits_or_sleeps_for_long_is_left_behind_with_a_warning() {
     assert_eq!((&*attempts(&host), host.elapsed()), ("/beat /beat", SECOND * 240));
 }
 
-// STP-12, CAN-1
 #[cfg_attr(test, test)]
 fn cancellation_reaches_a_task_that_sleeps_after_the_flow_has_returned() {
     let mut host = api(&[(200, 1)]).cancel();
@@ -110,7 +106,6 @@ fn cancellation_reaches_a_task_that_sleeps_after_the_flow_has_returned() {
     assert!(result.unwrap_err().is_cancelled());
 }
 
-// STP-12, STP-4
 #[cfg_attr(test, test)]
 fn failure_of_a_task_that_nobody_awaits_is_that_of_the_run() {
     assert!(run!(api(&[(400, 1)]), |ctx| drop(spawn(copy()))).unwrap_err().message.ends_with("status 400"));
@@ -124,7 +119,6 @@ fn failure_of_a_task_that_nobody_awaits_is_that_of_the_run() {
     assert_eq!((result.is_ok(), &*attempts(&host)), (true, "/a /a"));
 }
 
-// STP-12
 #[cfg_attr(test, test)]
 fn tasks_go_on_after_an_error_of_the_flow() {
     let mut host = api(&[(200, 5), (200, 1), (200, 1)]);
@@ -141,7 +135,6 @@ fn tasks_go_on_after_an_error_of_the_flow() {
     assert_eq!(attempts(&host), "/read /write /unlock");
 }
 
-// GST-15
 #[cfg_attr(test, test)]
 fn failure_of_a_timer_is_reported_by_the_call_in_which_it_fires() {
     let mut host = api(&[(200, 0)]);
@@ -153,7 +146,6 @@ fn failure_of_a_timer_is_reported_by_the_call_in_which_it_fires() {
     assert_eq!((host.advance(SECOND), host.unused_responses()), (Ok(Vec::new()), 1));
 }
 
-// CAN-1
 #[cfg_attr(test, test)]
 fn task_is_shielded_only_if_a_compensation_has_spawned_it() {
     let mut host = api(&[(200, 1); 4]).cancel();
@@ -166,7 +158,6 @@ fn task_is_shielded_only_if_a_compensation_has_spawned_it() {
     assert_eq!((result.unwrap_err().is_cancelled(), &*attempts(&host)), (true, "/read /write"));
 }
 
-// CAN-1, STP-5
 #[cfg_attr(test, test)]
 fn client_has_options_and_its_errors_stay_what_they_were() {
     fn call(client: Client) -> impl Future<Output = Result<u16, Box<dyn std::error::Error>>> + Send + 'static {

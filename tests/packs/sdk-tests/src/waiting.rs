@@ -12,7 +12,6 @@ async fn receive(ctx: &Context, seconds: u32) -> Result<Option<u32>, Failure> {
     ctx.wait_for("n", "k").timeout(SECOND * seconds).await?.map(|signal| signal.json()).transpose()
 }
 
-// SLP-1
 #[cfg_attr(test, test)]
 fn sleeps_advance_the_clock() {
     let mut host = TestHost::new();
@@ -24,7 +23,6 @@ fn sleeps_advance_the_clock() {
     assert_eq!((result.as_deref(), host.elapsed()), (Ok("null"), SECOND * 5));
 }
 
-// SIG-1, SIG-3
 #[cfg_attr(test, test)]
 fn signals_are_consumed_once_and_in_order() {
     let host = TestHost::new().signal("n", "k", &1).signal("n", "other", &9).signal("n", "k", &2);
@@ -43,7 +41,6 @@ fn wait_without_a_timeout_fails_at_the_maximum_age() {
     assert_eq!(failure.message, "step 0 (wait for `n`) failed: no signal arrived in time");
 }
 
-// SIG-3
 #[cfg_attr(test, test)]
 fn wait_that_loses_a_race_leaves_its_signal() {
     let mut host = TestHost::new().signal("n", "k", &1).after(SECOND * 2);
@@ -55,7 +52,6 @@ fn wait_that_loses_a_race_leaves_its_signal() {
     assert_eq!(run!(host, |ctx| receive(ctx, 0).await?).as_deref(), Ok("1"));
 }
 
-// SIG-3
 #[cfg_attr(test, test)]
 fn signal_that_the_loser_has_consumed_becomes_available_again() {
     let mut host = TestHost::new().signal("n", "k", &1).signal("n", "j", &2);
@@ -65,7 +61,6 @@ fn signal_that_the_loser_has_consumed_becomes_available_again() {
     assert_eq!((result.as_deref(), host.unconsumed_signals()), (Ok("1"), 1));
 }
 
-// SIG-3
 #[cfg_attr(test, test)]
 fn signal_of_a_wait_that_is_dropped_unread_goes_to_the_next_wait() {
     let mut host = TestHost::new().signal("n", "k", &1).after(SECOND).signal("n", "k", &2).after(SECOND);
@@ -79,7 +74,6 @@ fn signal_of_a_wait_that_is_dropped_unread_goes_to_the_next_wait() {
     assert_eq!(result.as_deref(), Ok("[1,2,null]"));
 }
 
-// SIG-3
 #[cfg_attr(test, test)]
 fn wait_that_is_kept_but_not_awaited_leaves_its_signal() {
     let mut host = TestHost::new().signal("n", "k", &1).after(SECOND * 2).signal("n", "k", &2).after(SECOND * 4);
@@ -93,7 +87,6 @@ fn wait_that_is_kept_but_not_awaited_leaves_its_signal() {
     assert_eq!((result.as_deref(), host.unconsumed_signals()), (Ok("1"), 1));
 }
 
-// SIG-3
 #[cfg_attr(test, test)]
 fn wait_that_is_awaited_again_keeps_its_deadline() {
     let mut host = TestHost::new();
@@ -115,7 +108,6 @@ fn withdrawn_step_is_not_awaited() {
     assert!(failure.unwrap_err().message.contains("something other than a step"));
 }
 
-// SIG-4
 #[cfg_attr(test, test)]
 fn callback_can_be_awaited_again_after_a_timeout() {
     let request = Signal { headers: vec![Header::new("x-kind", "done")], body: b"a=1".to_vec() };
@@ -163,7 +155,6 @@ fn retried_request_does_not_repeat_other_steps() {
     assert_eq!((result.as_deref(), host.requests().len(), host.sent_signals().len()), (Ok("[1,2]"), 2, 1));
 }
 
-// CHD-1
 #[cfg_attr(test, test)]
 fn children_are_started_and_called() {
     let mut host = TestHost::new().child("count", &7);
@@ -213,7 +204,6 @@ fn fan_out_polls_each_call_twice() {
     assert_eq!(result.as_deref(), Ok("[2000,4000]"));
 }
 
-// ANS-1
 #[cfg_attr(test, test)]
 fn response_is_sent_whether_or_not_it_is_awaited() {
     let mut host = TestHost::new();
@@ -231,7 +221,6 @@ fn response_is_sent_whether_or_not_it_is_awaited() {
     assert_eq!(host.answer(), Some(HttpResponse::empty(400)));
 }
 
-// CAN-1
 #[cfg_attr(test, test)]
 fn cancellation_follows_requests_in_flight_and_allows_compensation() {
     let mut host = TestHost::new().respond("api", 200, &()).after(SECOND * 5).respond("api", 200, &());
@@ -250,7 +239,6 @@ fn cancellation_follows_requests_in_flight_and_allows_compensation() {
     assert_eq!(host.elapsed(), SECOND * 5);
 }
 
-// RPT-1
 #[cfg_attr(test, test)]
 fn progress_passes_to_a_successor() {
     let mut host = TestHost::new();

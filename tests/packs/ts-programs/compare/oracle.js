@@ -1,6 +1,6 @@
 // Runs programs in Node.js, with a virtual clock and a virtual server, to learn what a pack must do.
 //
-// A pack ends differently from a process of Node.js in two ways (STP-12, SLP-2), and in no other:
+// A pack ends differently from a process of Node.js in two ways, and in no other:
 // - Once the program's function has settled, no interval fires, and no timer that is due over five minutes later.
 // - An unhandled rejection does not stop the program. The run fails with the first one that has no handler in the end,
 //   unless the function has thrown.

@@ -5,7 +5,6 @@ import { TestHost, event } from "forebay-sdk/testing";
 
 import scenarios from "../../scenarios.json";
 
-// GST-15
 for (const [name, { ops, responses, requests, result }] of Object.entries(scenarios)) {
   test(name, async () => {
     const host = new TestHost();
@@ -17,7 +16,6 @@ for (const [name, { ops, responses, requests, result }] of Object.entries(scenar
   });
 }
 
-// GST-8
 test("`setState` throws in a pack without `[state]`", async () => {
   await assert.rejects(new TestHost().flow(event({ json: { ops: [{ set_state: "a" }] } })), /add `\[state\]`/);
 });

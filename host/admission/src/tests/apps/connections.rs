@@ -106,7 +106,6 @@ impl Hosts {
     }
 }
 
-// APP-15
 #[tokio::test]
 async fn each_connection_gets_its_own_part_of_a_batch() {
     // The tenant has more accounts in the request than it may have requests.
@@ -124,7 +123,6 @@ async fn each_connection_gets_its_own_part_of_a_batch() {
     assert_eq!(hosts.owners().await, Vec::from_iter(expected));
 }
 
-// APP-15, APP-19, APP-30
 #[tokio::test]
 async fn parked_events_go_to_their_connection_and_delay_no_other() {
     let hosts = Hosts::with_both_routes().await;
@@ -144,7 +142,8 @@ async fn parked_events_go_to_their_connection_and_delay_no_other() {
     assert_eq!(hosts.owners().await, ["crm.3", "crm.3"]);
 }
 
-// APP-18
+/// When a connected account or its tenant is at its bound, the request gets a `503`. The events of the request's other
+/// accounts are still stored.
 #[tokio::test]
 async fn accounts_of_a_tenant_share_its_room_for_parked_events() {
     let hosts = Hosts::with_both_routes().await;
@@ -161,7 +160,6 @@ async fn accounts_of_a_tenant_share_its_room_for_parked_events() {
     assert_eq!(hosts.send("c", &[3]).await, [0, 0, 1]);
 }
 
-// APP-23
 #[tokio::test]
 async fn each_connection_has_its_own_url_and_secret() {
     let hosts = Hosts::with_both_routes().await;
@@ -191,7 +189,6 @@ async fn each_connection_has_its_own_url_and_secret() {
     assert_eq!(Vec::from_iter(secrets), ["connection.crm.2.registered-own"]);
 }
 
-// APP-23
 #[tokio::test]
 async fn route_that_is_registered_through_no_connection_is_the_tenants() {
     let hosts = Hosts::with_both_routes().await;
@@ -202,7 +199,6 @@ async fn route_that_is_registered_through_no_connection_is_the_tenants() {
     assert_eq!(hosts.owners().await, ["", ""]);
 }
 
-// APP-23
 #[tokio::test]
 async fn secret_that_arrives_after_a_disconnect_is_not_stored() {
     let hosts = Hosts::with_both_routes().await;
@@ -214,7 +210,6 @@ async fn secret_that_arrives_after_a_disconnect_is_not_stored() {
     assert!(!hosts.other.has_secret(&secret));
 }
 
-// APP-30
 #[test]
 fn webhook_costs_the_same_with_a_thousand_connections() {
     // Allocations are counted on one thread, which runs the client, intake and the store's writer.

@@ -2,7 +2,6 @@
 
 use super::*;
 
-// ADM-1, ADM-4
 #[test]
 fn form_fields_and_signature_count_are_limited() {
     let fields = |count: usize| (0..count).map(|field| format!("f{field}=v")).collect::<Vec<_>>().join("&");
@@ -25,7 +24,7 @@ fn form_fields_and_signature_count_are_limited() {
     }
 }
 
-// ADM-4: A signed form must not be replayable as a URL that authenticates a different body.
+/// A signed form must not be replayable as a URL that authenticates a different body.
 #[test]
 fn body_hash_must_be_last_query_parameter() {
     let mut twilio = Case::signed("twilio");
@@ -45,7 +44,6 @@ fn body_hash_must_be_last_query_parameter() {
     }
 }
 
-// ADM-1
 #[test]
 fn form_signature_covers_bytes_that_are_not_utf8() {
     let mut twilio = Case::signed("twilio");
@@ -56,7 +54,7 @@ fn form_signature_covers_bytes_that_are_not_utf8() {
     assert_eq!(twilio.verify(), Err(Rejection::SignatureMismatch));
 }
 
-// ADM-4: The signatures are from Twilio's SDK for Node.js, 6.4.1. Each comment shows the end of the URL that it signed.
+/// The signatures are from Twilio's SDK for Node.js, 6.4.1. Each comment shows the end of the URL that it signed.
 #[test]
 fn query_may_be_spelled_differently_but_must_have_the_signed_values() {
     let mut twilio = Case::signed("twilio");
@@ -77,7 +75,6 @@ fn query_may_be_spelled_differently_but_must_have_the_signed_values() {
     }
 }
 
-// APP-21
 #[test]
 fn signed_digest_ignores_the_spelling_of_the_query() {
     let twilio = Case::signed("twilio");

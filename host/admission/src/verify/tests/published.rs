@@ -61,7 +61,6 @@ impl TestVector {
 const UNPUBLISHED: [&str; 9] =
     ["gitea", "intercom", "paddle", "pagerduty", "linear", "discord", "x", "woocommerce", "asana"];
 
-// ADM-4
 #[test]
 fn published_vectors_verify_unless_tampered() {
     let vectors: Vec<TestVector> = serde_json::from_str(include_str!("../published.json")).unwrap();

@@ -106,7 +106,8 @@ fn runs(api: Api, requests: u32) -> impl Iterator<Item = (Report, AdaptiveLimit)
     })
 }
 
-// LAN-9
+/// If no limit on messages is configured, that of the unordered lanes grows, up to 1,024, as long as that raises
+/// throughput.
 #[test]
 fn limit_grows_while_that_raises_throughput() {
     // With 64 at once, these would take 31, 78 and 96 seconds.
@@ -118,7 +119,6 @@ fn limit_grows_while_that_raises_throughput() {
     }
 }
 
-// LAN-9
 #[test]
 fn queue_at_the_api_does_not_reach_the_timeout() {
     let queueing = |service_ms, capacity| Api { capacity, ..api(service_ms) };
@@ -134,7 +134,6 @@ fn queue_at_the_api_does_not_reach_the_timeout() {
     }
 }
 
-// LAN-9
 #[test]
 fn queue_that_was_empty_at_first_does_not_reach_the_timeout() {
     for (service_ms, capacity) in [(1_000, 10), (800, 10), (1_300, 10), (100, 1), (2_000, 20), (3_000, 30)] {
@@ -146,7 +145,6 @@ fn queue_that_was_empty_at_first_does_not_reach_the_timeout() {
     }
 }
 
-// LAN-9
 #[test]
 fn limit_settles_below_the_point_of_refusal() {
     for (report, limit) in runs(Api { capacity: 20, refuses: true, ..api(100) }, 6_000) {
@@ -157,7 +155,6 @@ fn limit_settles_below_the_point_of_refusal() {
     }
 }
 
-// LAN-9
 #[test]
 fn api_that_is_flaky_or_slow_by_itself_keeps_its_limit() {
     // With 64 at once, these would take 31 and 312 seconds.
@@ -169,7 +166,6 @@ fn api_that_is_flaky_or_slow_by_itself_keeps_its_limit() {
     }
 }
 
-// LAN-9
 #[test]
 fn slow_api_does_not_stay_at_the_lowest_limit() {
     for seed in 0..SEEDS {
@@ -180,7 +176,6 @@ fn slow_api_does_not_stay_at_the_lowest_limit() {
     }
 }
 
-// LAN-9
 #[test]
 fn raised_limit_lapses_with_its_backlog_but_a_lowered_one_stays() {
     let (_, mut raised) = runs(api(200), 10_000).next().unwrap();

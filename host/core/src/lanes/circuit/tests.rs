@@ -25,7 +25,6 @@ fn probe(circuit: Circuit, health: AttemptHealth, now: Timestamp) -> Circuit {
     circuit.end(&POLICY, attempt, health, now)
 }
 
-// LAN-3
 #[test]
 fn opens_only_after_consecutive_failures() {
     let mixed = [
@@ -42,7 +41,6 @@ fn opens_only_after_consecutive_failures() {
     assert_eq!(circuit.begin(&POLICY, at(0)), Err(CircuitRejection::OpenUntil(at(1))));
 }
 
-// LAN-3
 #[test]
 fn probes_are_limited_and_successes_start_ramp() {
     let open = Circuit::Open { until: at(1), openings: 1 };
@@ -55,7 +53,6 @@ fn probes_are_limited_and_successes_start_ramp() {
     assert_eq!(circuit, Circuit::Ramping { limit: 2, openings: 1 });
 }
 
-// LAN-3
 #[test]
 fn ramp_grows_on_success_and_reopens_on_failure() {
     let ramping = Circuit::Ramping { limit: 2, openings: 1 };
@@ -65,7 +62,6 @@ fn ramp_grows_on_success_and_reopens_on_failure() {
     assert_eq!(after(circuit, &[AttemptHealth::Failed], at(0)), Circuit::Open { until: at(2), openings: 2 });
 }
 
-// LAN-3
 #[test]
 fn failed_probe_doubles_open_time_up_to_cap() {
     let mut circuit = after(Circuit::CLOSED, &[AttemptHealth::Failed; 3], at(0));
@@ -76,7 +72,6 @@ fn failed_probe_doubles_open_time_up_to_cap() {
     }
 }
 
-// LAN-3
 #[test]
 fn unsent_probe_frees_its_slot() {
     let open = Circuit::Open { until: at(1), openings: 1 };
@@ -84,7 +79,6 @@ fn unsent_probe_frees_its_slot() {
     assert_eq!(circuit, Circuit::HalfOpen { probing: 0, successes: 0, openings: 1 });
 }
 
-// LAN-3
 #[test]
 fn attempts_started_before_opening_are_ignored() {
     let open = Circuit::Open { until: at(1), openings: 1 };

@@ -27,7 +27,6 @@ fn total(served: &[(usize, u64)], key: usize) -> u64 {
     served.iter().filter(|(served, _)| *served == key).map(|(_, cost)| cost).sum()
 }
 
-// DRR-2
 #[test]
 fn weight_ratio_holds_for_any_item_size() {
     for size in [256, 1 << 10, 64 << 10] {
@@ -46,7 +45,7 @@ fn random_ring(rng: &mut StdRng) -> (Drr<usize>, TurnLimits, Vec<Share>) {
     (backlogged(options, DrrStart::Fresh, shares.iter().map(|share| share.weight)), limits, shares)
 }
 
-// DRR-3, DRR-4
+/// The service bound is the oracle, across random weights, sizes and arrivals.
 #[test]
 fn latency_stays_within_bound() {
     const SERVICES: usize = 500;
@@ -68,8 +67,8 @@ fn latency_stays_within_bound() {
     });
 }
 
-// DRR-4: the normalized service of two backlogged keys differs by at most one visit plus their carry-over, which also
-// gives a lower bound on Jain's fairness index.
+/// The normalized service of two backlogged keys differs by at most one visit plus their carry-over, which also gives a
+/// lower bound on Jain's fairness index.
 #[test]
 fn fairness_bound_holds_over_any_interval() {
     for_random_configurations(|rng| {
@@ -101,7 +100,8 @@ fn fairness_bound_holds_over_any_interval() {
     });
 }
 
-// DRR-2, DRR-4
+/// Each visit to a lane adds weight × quantum to the lane's deficit, once. The lane is served while the deficit covers
+/// the cost of its head, which is its size in bytes and at least one unit.
 #[test]
 fn service_per_visit_stays_within_bound() {
     for_random_configurations(|rng| {
@@ -140,7 +140,7 @@ fn service_per_visit_stays_within_bound() {
     });
 }
 
-// DRR-2
+/// Caps on the messages, bytes and time of a turn preserve the deficit, and never grant a second quantum.
 #[test]
 fn turn_limits_do_not_change_service_order() {
     for_random_configurations(|rng| {
@@ -156,7 +156,6 @@ fn turn_limits_do_not_change_service_order() {
     });
 }
 
-// DRR-4
 #[test]
 fn large_items_gain_no_extra_share() {
     let mut drr = backlogged(OPTIONS, DrrStart::Fresh, [1; 5]);
@@ -167,7 +166,6 @@ fn large_items_gain_no_extra_share() {
     }
 }
 
-// DRR-1, DRR-3
 #[test]
 fn key_churn_does_not_starve_steady_key() {
     let options = DrrOptions { quantum: 100, cost_max: 100 };
@@ -206,7 +204,6 @@ fn key_churn_does_not_starve_steady_key() {
     });
 }
 
-// DRR-2
 #[test]
 fn activate_is_idempotent_and_deactivate_resets_deficit() {
     let mut drr = backlogged(OPTIONS, DrrStart::Fresh, [1, 1]);
@@ -228,7 +225,6 @@ fn activate_is_idempotent_and_deactivate_resets_deficit() {
     assert_eq!(drr.charge(&mut turn, QUANTUM + 1), Offer::Accepted, "two grants cover the cost");
 }
 
-// DRR-2
 #[test]
 fn zero_weight_pauses_key() {
     let mut drr = backlogged(OPTIONS, DrrStart::Fresh, [1, 1]);
@@ -245,7 +241,6 @@ fn zero_weight_pauses_key() {
     assert!(served.iter().all(|(key, _)| *key == 0), "setting a weight must not activate an idle key");
 }
 
-// DRR-2
 #[test]
 fn weight_change_clamps_deficit_on_next_visit() {
     let mut drr = backlogged(OPTIONS, DrrStart::Fresh, [8]);
@@ -259,7 +254,6 @@ fn weight_change_clamps_deficit_on_next_visit() {
     assert_eq!(drr.charge(&mut turn, 3 * QUANTUM), Offer::Accepted);
 }
 
-// DRR-2, DRR-4
 #[test]
 fn shares_follow_alternating_weights() {
     let mut drr = backlogged(OPTIONS, DrrStart::Fresh, [8, 1]);
@@ -275,7 +269,6 @@ fn shares_follow_alternating_weights() {
     }
 }
 
-// DRR-1, DRR-4
 #[test]
 fn first_pass_serves_each_key_once() {
     for_random_configurations(|rng| {
@@ -298,7 +291,6 @@ fn first_pass_serves_each_key_once() {
     });
 }
 
-// DRR-2
 #[test]
 fn visit_resumes_in_next_turn() {
     let mut drr = backlogged(OPTIONS, DrrStart::Fresh, [1]);

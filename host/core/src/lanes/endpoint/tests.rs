@@ -19,7 +19,6 @@ fn attempt(endpoint: &mut Endpoint, health: AttemptHealth, now: Timestamp) {
     endpoint.end(&ticket, health, now);
 }
 
-// CRD-23
 #[test]
 fn new_credential_closes_the_circuit_but_keeps_a_requested_pause() {
     let mut endpoint = Endpoint::new(POLICY);
@@ -35,7 +34,6 @@ fn new_credential_closes_the_circuit_but_keeps_a_requested_pause() {
     assert_eq!(endpoint.throttled_until(NOW), Some(until));
 }
 
-// LAN-3
 #[test]
 fn stale_attempts_do_not_affect_ramp() {
     let mut endpoint = Endpoint::new(POLICY);
@@ -64,7 +62,6 @@ fn stale_attempts_do_not_affect_ramp() {
     );
 }
 
-// LAN-5
 #[test]
 fn probe_follows_within_a_tenth_of_the_present_outage() {
     let mut endpoint = Endpoint::new(POLICY);
@@ -82,7 +79,6 @@ fn probe_follows_within_a_tenth_of_the_present_outage() {
     }
 }
 
-// LAN-3
 #[test]
 fn available_follows_circuit_and_backoff() {
     let mut endpoint = Endpoint::new(POLICY);
@@ -106,7 +102,6 @@ fn available_follows_circuit_and_backoff() {
     assert_eq!((endpoint.available(until), endpoint.block_reason(until)), (0, Some(BlockReason::Throttled)));
 }
 
-// LAN-3
 #[test]
 fn busy_response_is_neither_success_nor_failure() {
     let mut endpoint = Endpoint::new(POLICY);
@@ -121,7 +116,6 @@ fn busy_response_is_neither_success_nor_failure() {
     assert_eq!(endpoint.circuit(), Circuit::Closed { failures: 1 });
 }
 
-// LAN-6
 #[test]
 fn reset_clears_state_and_ignores_attempts_in_flight() {
     let mut endpoint = Endpoint::new(POLICY);
@@ -139,7 +133,6 @@ fn reset_clears_state_and_ignores_attempts_in_flight() {
     assert_eq!((endpoint.circuit(), endpoint.in_flight), (Circuit::CLOSED, 0));
 }
 
-// LAN-3
 #[test]
 fn outage_on_another_host_restarts_the_ramp_once() {
     let mut endpoint = Endpoint::new(POLICY);

@@ -45,7 +45,7 @@ fn lane(messages: u32, bytes: u64) -> Harness {
     Harness::new(DestinationLane::new(LaneLimits::exact(messages, bytes)))
 }
 
-// LAN-1
+/// Each lane has its own limits on messages and bytes in flight.
 #[test]
 fn in_flight_limits_are_enforced() {
     let mut lane = lane(2, 1_000);
@@ -62,7 +62,6 @@ fn in_flight_limits_are_enforced() {
     assert_eq!(lane.lane.in_flight_messages(), 0);
 }
 
-// LAN-6
 #[test]
 fn new_limits_count_outstanding_permits() {
     let mut lane = lane(2, 1_000);
@@ -88,7 +87,6 @@ fn new_limits_count_outstanding_permits() {
     ordered.release(head, AttemptHealth::Healthy, NOW);
 }
 
-// LAN-1
 #[test]
 fn oversized_message_is_sent_alone() {
     let mut lane = lane(8, 1_000);
@@ -101,7 +99,6 @@ fn oversized_message_is_sent_alone() {
     assert_eq!(lane.block_reason(NOW), None);
 }
 
-// LAN-1
 #[test]
 fn backoff_blocks_lane_and_never_shrinks() {
     let mut lane = lane(8, 1_000);
@@ -113,7 +110,6 @@ fn backoff_blocks_lane_and_never_shrinks() {
     assert_eq!((lane.block_reason(until), lane.endpoint.reopens_at(until)), (None, None));
 }
 
-// LAN-3
 #[test]
 fn gate_takes_precedence_and_keeps_permits_valid() {
     let mut lane = lane(1, 1_000);
@@ -127,7 +123,6 @@ fn gate_takes_precedence_and_keeps_permits_valid() {
     assert_eq!(lane.block_reason(NOW), None);
 }
 
-// LAN-3
 #[test]
 fn open_circuit_blocks_claims_until_timeout() {
     let mut lane = lane(8, 1_000);
@@ -144,7 +139,6 @@ fn open_circuit_blocks_claims_until_timeout() {
     assert_eq!(lane.endpoint.circuit(), Circuit::Ramping { limit: 1, openings: 1 });
 }
 
-// LAN-3
 #[test]
 fn ramp_doubles_concurrency_up_to_lane_limit() {
     let mut lane = lane(8, 1_000);
@@ -159,7 +153,6 @@ fn ramp_doubles_concurrency_up_to_lane_limit() {
     assert_eq!(lane.endpoint.circuit(), Circuit::CLOSED);
 }
 
-// LAN-4
 #[test]
 fn ordered_lane_waits_for_outcome_of_head() {
     let mut lane = Harness::new(DestinationLane::ordered(LaneLimits::exact(8, 1_000)));
@@ -173,7 +166,7 @@ fn ordered_lane_waits_for_outcome_of_head() {
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::OrderingHead));
 }
 
-// OBS-4
+/// Why a due message is not admitted is one reason from a closed list, which has an order of precedence.
 #[test]
 fn block_reasons_follow_precedence() {
     let mut lane = Harness::new(DestinationLane::ordered(LaneLimits::exact(1, 1_000)));
@@ -189,7 +182,6 @@ fn block_reasons_follow_precedence() {
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::LanePaused));
 }
 
-// LAN-3
 #[test]
 fn lanes_of_one_endpoint_share_circuit() {
     let mut endpoint = Endpoint::new(POLICY);
@@ -209,7 +201,6 @@ fn lanes_of_one_endpoint_share_circuit() {
     assert_eq!(lanes[1].block_reason(&endpoint, until), Some(BlockReason::CircuitOpen), "the probe limit is shared");
 }
 
-// DST-5
 #[test]
 fn lane_that_the_host_has_no_capacity_for_keeps_its_turn() {
     let mut regular = Harness::new(DestinationLane::unordered(LaneClass::Regular));

@@ -74,7 +74,6 @@ fn assert_ratio(heavy: u64, light: u64, ratio: u64) {
     assert!(light > 0 && heavy.abs_diff(ratio * light) <= heavy / 20, "{heavy} to {light}, expected {ratio} to 1");
 }
 
-// DRR-1
 #[test]
 fn shards_share_by_weight() {
     for destinations in [1, 8] {
@@ -86,7 +85,7 @@ fn shards_share_by_weight() {
     }
 }
 
-// DRR-1: the light tenant gains nothing from having four shards against one.
+/// A tenant gains no share by splitting its work across lanes or shards: the light one has four shards against one.
 #[test]
 fn tenant_weights_hold_across_shards() {
     for destinations in [1, 4] {
@@ -102,7 +101,6 @@ fn tenant_weights_hold_across_shards() {
     }
 }
 
-// DRR-2
 #[test]
 fn mixed_sizes_are_charged_at_their_real_cost() {
     let mut host = Host::new(64, 1 << 40);
@@ -120,7 +118,6 @@ fn attack(host: &mut Host, tenants: usize, destinations: usize, bytes: u32) {
     }
 }
 
-// DRR-6
 #[test]
 fn one_tenant_cannot_fill_a_shared_destination_or_a_throttled_shard() {
     for (shard_limit, expected) in [(1_024, [384, 128]), (256, [192, 64]), (0, [0, 0])] {
@@ -131,7 +128,6 @@ fn one_tenant_cannot_fill_a_shared_destination_or_a_throttled_shard() {
     }
 }
 
-// DRR-6
 #[test]
 fn throttled_shard_does_not_hold_up_its_tenant_elsewhere() {
     let mut host = Host::new(512, 256 << 20);
@@ -140,7 +136,7 @@ fn throttled_shard_does_not_hold_up_its_tenant_elsewhere() {
     assert_eq!(streams.map(|id| host.fill(id, 100)), [6, 378]);
 }
 
-// LAN-2, DRR-7, WRK-3
+/// Within a tenant, each destination has a guaranteed share too.
 #[test]
 fn hanging_destinations_leave_a_share_to_the_others_of_their_tenant() {
     for (tarpits, bytes, expected) in [(1, 100, 64), (8, 100, 14), (8, MIB, 14), (16, 16 * MIB, 9)] {
@@ -154,7 +150,6 @@ fn hanging_destinations_leave_a_share_to_the_others_of_their_tenant() {
     }
 }
 
-// LAN-2, DRR-7
 #[test]
 fn small_messages_do_not_starve_a_large_one() {
     for bytes in [16 * MIB, 60 * MIB, 100 * MIB] {
@@ -166,7 +161,6 @@ fn small_messages_do_not_starve_a_large_one() {
     }
 }
 
-// DRR-3, LAN-2
 #[test]
 fn stopped_shard_does_not_block_others() {
     for is_cancelled in [false, true] {
@@ -186,7 +180,6 @@ fn stopped_shard_does_not_block_others() {
     }
 }
 
-// WRK-3
 #[test]
 fn random_operations_neither_exceed_the_bound_nor_leak() {
     for_random_configurations(|rng| {
@@ -211,7 +204,6 @@ fn random_operations_neither_exceed_the_bound_nor_leak() {
     });
 }
 
-// TEN-7
 #[test]
 fn unregistered_streams_free_their_queues() {
     let mut allocator = PermitAllocator::new(InFlightLimits { messages: 2, bytes: 1 << 20 });
@@ -234,7 +226,6 @@ fn unregistered_streams_free_their_queues() {
 mod slow {
     use super::*;
 
-    // DRR-1, DRR-4
     #[test]
     pub(super) fn shard_service_stays_within_drr_bound() {
         for_random_configurations(|rng| {
@@ -251,7 +242,9 @@ mod slow {
         });
     }
 
-    // DRR-6, SHR-1, SHR-2
+    /// The in-flight messages and bytes of a host, and the claims of a shard, are shared by tenant. No number of slow
+    /// destinations, ordering keys or partitions, and no shared destination, lets a tenant take another's guaranteed
+    /// share.
     #[test]
     fn slow_destinations_leave_another_tenant_half_of_its_fair_share() {
         for (tenants, destinations, bytes) in [1, 5, 50].into_iter().flat_map(|tenants| {
@@ -296,7 +289,6 @@ fn finish_call(host: &mut Host, id: StreamId) {
     host.allocator.release(id, 1);
 }
 
-// DST-5
 #[test]
 fn connections_are_shared_and_never_overdrawn() {
     for (connections, expected) in [(16, [12, 1, 1, 1, 1, 0]), (4, [3, 1, 0, 0, 0, 0])] {
@@ -311,7 +303,6 @@ fn connections_are_shared_and_never_overdrawn() {
     }
 }
 
-// DST-5
 #[test]
 fn tenant_without_a_connection_has_one_recalled_from_the_tenant_with_most() {
     let (mut host, [a, b, c, d, e]) = database(8, ["a", "b", "c", "d", "e"]);
@@ -329,7 +320,6 @@ fn tenant_without_a_connection_has_one_recalled_from_the_tenant_with_most() {
     assert_eq!(recalled(&mut host), [""; 0]);
 }
 
-// DST-5, SHR-4
 #[test]
 fn tenants_take_turns_at_a_connection_however_many_shards_they_use() {
     let (mut host, streams) = database(1, ["a", "a", "a", "b"]);
@@ -342,7 +332,6 @@ fn tenants_take_turns_at_a_connection_however_many_shards_they_use() {
     assert_eq!(order, [0, 0, 3, 1, 3, 2, 3]);
 }
 
-// DST-5
 #[test]
 fn connection_that_a_stream_does_not_use_goes_to_the_next() {
     let (mut host, [holder, paused, stalled, refused, last]) = database(1, ["a", "b", "c", "d", "e"]);
@@ -356,7 +345,6 @@ fn connection_that_a_stream_does_not_use_goes_to_the_next() {
     assert_eq!(host.allocator.poll(4, GRANT_TTL), [last]);
 }
 
-// DST-5
 #[test]
 fn connections_in_use_count_against_a_new_limit_and_the_hosts_own() {
     let (mut host, [id]) = database(4, ["a"]);

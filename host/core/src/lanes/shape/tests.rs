@@ -11,7 +11,9 @@ fn layout(profile: Profile, executors: u32) -> [u32; Shape::COUNT] {
     Shape::ALL.map(|shape| layout.count(shape))
 }
 
-// QCL-6
+/// `reserved` dedicates a quarter of the executors to interactive and default work and a quarter to bulk work, and
+/// shares the other half. `default-heavy` has the same first quarter, a quarter that serves all classes but prefers
+/// bulk, and a half without a preference.
 #[test]
 fn profiles_reserve_quarters() {
     // latency, bulk, bulk first, shared
@@ -29,7 +31,7 @@ fn profiles_reserve_quarters() {
     assert_eq!(layout(Profile::Reserved, 3), [1, 1, 0, 1]);
 }
 
-// QCL-4: executors reserved for an unused class would always be idle.
+/// Executors reserved for an unused class would always be idle.
 #[test]
 fn unmixed_pack_shares_all_executors() {
     for classes in [QueueClasses::NONE, LATENCY_CLASSES, BULK_CLASSES, QueueClasses::from_slice(&[QueueClass::Default])]
@@ -128,7 +130,8 @@ proptest! {
     // Few cases, because each claim scans all waiting rows.
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    // QCL-4
+    /// No executor is idle while it has eligible work: a shared executor takes other classes if its preferred tier
+    /// cannot fill it.
     #[test]
     fn executors_are_work_conserving(
         profile in prop::sample::select(PROFILES.to_vec()),
@@ -145,7 +148,6 @@ proptest! {
         }
     }
 
-    // QCL-6
     #[test]
     fn bulk_and_interactive_do_not_starve_each_other(
         profile in prop::sample::select(PROFILES.to_vec()),
@@ -169,7 +171,7 @@ proptest! {
         }
     }
 
-    // QCL-6: a single executor processes rows in arrival order.
+    /// A single executor processes rows in arrival order.
     #[test]
     fn single_executor_is_fifo(arrivals in prop::collection::vec(classes(), 1..40)) {
         let mut model = Model::new(Profile::Reserved, 1, 1);

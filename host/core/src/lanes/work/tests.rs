@@ -27,7 +27,8 @@ fn plan_error(adjust: impl FnOnce(&mut [WorkShare; WORK_CLASS_COUNT])) -> String
     WorkPlan::new(shares, Amount::from_records(800, KIB)).unwrap_err().to_string()
 }
 
-// WRK-3
+/// If a work class has no turn or no reserve, or the reserves exceed the total, startup fails with an error that names
+/// the class.
 #[test]
 fn invalid_plans_are_rejected() {
     let index = |class: WorkClass| class as usize;
@@ -77,7 +78,6 @@ fn invalid_plans_are_rejected() {
     assert!(WorkPlan::new(shares, Amount::from_records(600, KIB)).is_ok(), "queries and checkpoints need no reserve");
 }
 
-// WRK-2
 #[test]
 fn reserves_are_never_lent() {
     // The seven other classes reserve 100 of 1,000 records each. The queue is not the limit.
@@ -101,7 +101,6 @@ fn reserves_are_never_lent() {
     }
 }
 
-// WRK-1
 #[test]
 fn lease_fence_has_priority_but_is_charged() {
     let mut scheduler = WorkScheduler::new(plan([share(1, 64); WORK_CLASS_COUNT]));
@@ -119,7 +118,6 @@ fn lease_fence_has_priority_but_is_charged() {
     assert!(done.iter().all(|turns| (99..=101).contains(turns)), "priority must not add turns: {done:?}");
 }
 
-// WRK-1
 #[test]
 fn oversized_turn_is_reported_and_charged() {
     let mut scheduler = WorkScheduler::new(plan([share(1, 64); WORK_CLASS_COUNT]));
@@ -144,7 +142,7 @@ fn oversized_turn_is_reported_and_charged() {
     );
 }
 
-// WRK-1
+/// The work classes of a shard's writer have weights, caps per turn and reserves.
 #[test]
 fn backlogged_classes_share_by_weight() {
     let weights = [2, 4, 2, 1, 2, 1, 1, 1];
@@ -164,7 +162,6 @@ fn backlogged_classes_share_by_weight() {
     }
 }
 
-// WRK-1
 #[test]
 fn idle_class_accumulates_no_credit() {
     let mut scheduler = WorkScheduler::new(plan([share(1, 64); WORK_CLASS_COUNT]));
@@ -219,7 +216,6 @@ fn check_wait_bounds(plans: usize) {
 mod slow {
     use super::*;
 
-    // WRK-1, WRK-2
     #[test]
     fn ready_class_gets_turn_within_bound() {
         check_wait_bounds(200);
@@ -229,7 +225,6 @@ mod slow {
 mod extended {
     use super::*;
 
-    // WRK-1, WRK-2
     #[test]
     fn ready_class_gets_turn_within_bound_in_more_plans() {
         check_wait_bounds(1_000);

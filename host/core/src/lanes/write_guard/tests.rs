@@ -59,7 +59,7 @@ fn lose(guard: Option<WriteGuard>, writes: u32, sent_at: Timestamp) -> WriteGuar
     (0..writes).fold(guard, |guard, _| GuardEvent::Lost { sent_at }.apply(guard, START)).unwrap()
 }
 
-// LAN-10
+/// Withheld writes resume within seconds of the recovery that a check shows, on any number of hosts.
 #[test]
 fn outage_loses_few_writes_and_a_check_notices_its_end() {
     for hosts in [1, 2, 4, 16, 40] {
@@ -70,7 +70,6 @@ fn outage_loses_few_writes_and_a_check_notices_its_end() {
     }
 }
 
-// LAN-10
 #[test]
 fn checks_that_mislead_lose_no_more_writes() {
     for hosts in [1, 2, 4, 16, 40] {
@@ -81,7 +80,6 @@ fn checks_that_mislead_lose_no_more_writes() {
     }
 }
 
-// LAN-8, LAN-10
 #[test]
 fn a_few_poison_writes_stop_the_others_for_a_second() {
     let guard = lose(None, LOSSES_TO_CLOSE - 1, START);
@@ -91,7 +89,6 @@ fn a_few_poison_writes_stop_the_others_for_a_second() {
     assert!(matches!(GuardWatch::default().pass(guard, START + SECOND), Passage::Ask(..)));
 }
 
-// LAN-10
 #[test]
 fn writes_from_before_the_first_loss_neither_delay_a_trial_nor_end_the_guard() {
     let before = START - SECOND;
@@ -101,7 +98,6 @@ fn writes_from_before_the_first_loss_neither_delay_a_trial_nor_end_the_guard() {
     assert_eq!([Some(before), Some(START), None].map(after_answer), [Some(guard), None, None]);
 }
 
-// LAN-10
 #[test]
 fn resolving_makes_one_trial_due_and_shortens_the_later_waits() {
     let guard = WriteGuard { losses: 19, since: START };
@@ -112,7 +108,6 @@ fn resolving_makes_one_trial_due_and_shortens_the_later_waits() {
     }
 }
 
-// LAN-10, TL-12
 #[test]
 fn guard_lapses_when_it_is_idle_or_its_clock_was_ahead() {
     let guard = WriteGuard { losses: 19, since: START };
@@ -121,7 +116,6 @@ fn guard_lapses_when_it_is_idle_or_its_clock_was_ahead() {
     assert_eq!(times.map(is_open), [true, false, false, true]);
 }
 
-// LAN-10
 #[test]
 fn trial_or_check_that_is_not_carried_out_costs_nothing() {
     let guard = lose(None, LOSSES_TO_CLOSE, START);
@@ -139,7 +133,6 @@ fn trial_or_check_that_is_not_carried_out_costs_nothing() {
     }
 }
 
-// LAN-10
 #[test]
 fn safe_request_that_recovers_brings_a_trial_forward() {
     let guard = lose(None, LOSSES_TO_CLOSE, START);

@@ -60,7 +60,7 @@ impl Tenant {
         id
     }
 
-    /// Applies a transition if it fits, and checks that no other connected account notices (APP-32).
+    /// Applies a transition if it fits, and checks that no other connected account notices.
     fn apply(&mut self, id: &ConnectionId, transition: &Transition) {
         let roster = self.rosters.entry(id.app.clone()).or_default();
         let before = roster.clone();
@@ -175,7 +175,8 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    // APP-24, APP-26, APP-32
+    /// What a run stores belongs to its connection, or else to its tenant, and no run uses another account than the one
+    /// that it has bound.
     #[test]
     fn no_history_mixes_two_accounts(actions in actions()) {
         let mut tenant = Tenant::default();
@@ -186,7 +187,8 @@ proptest! {
     }
 }
 
-// APP-24
+/// A connection has one account for life. A grant for a known account renews its connection, also after a disconnect,
+/// and one for another account under an occupied name is refused.
 #[test]
 fn known_account_returns_to_its_connection() {
     let mut tenant = Tenant::default();
@@ -207,7 +209,6 @@ fn known_account_returns_to_its_connection() {
     assert!(!tenant.may_continue(&early));
 }
 
-// APP-24
 #[test]
 fn waiting_work_outlasts_a_refused_first_grant() {
     let mut tenant = Tenant::default();
@@ -222,7 +223,6 @@ fn waiting_work_outlasts_a_refused_first_grant() {
     assert!(!tenant.may_continue(&connect_flow));
 }
 
-// APP-24
 #[test]
 fn work_that_began_after_a_disconnect_does_not_reach_the_replacement() {
     let mut tenant = Tenant::default();
@@ -236,7 +236,6 @@ fn work_that_began_after_a_disconnect_does_not_reach_the_replacement() {
     }
 }
 
-// APP-12
 #[test]
 fn leftovers_of_a_disconnect_flow_end_with_the_next_grant() {
     let mut tenant = Tenant::default();
@@ -249,7 +248,7 @@ fn leftovers_of_a_disconnect_flow_end_with_the_next_grant() {
     assert!(!tenant.may_continue(&leftover));
 }
 
-// APP-24
+/// If a tenant has several connections to an app and work names none, using the app is an error.
 #[test]
 fn several_connections_are_never_guessed_between() {
     let mut tenant = Tenant::default();
@@ -263,7 +262,7 @@ fn several_connections_are_never_guessed_between() {
     assert_eq!(late.bind(&ann.app, Some(&name("work")), roster), Ok(bob.number));
 }
 
-// APP-26, APP-27
+/// The runs of a tenant and of its `default` connections share records, state, ordering lanes and timers.
 #[test]
 fn only_default_connections_share_with_their_tenant() {
     let mut tenant = Tenant::default();

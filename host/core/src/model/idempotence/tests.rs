@@ -19,7 +19,6 @@ fn classify(target: &HttpTarget, call: &StepCall) -> Repetition {
     target.repetition(call, b"", &target.url)
 }
 
-// HTP-5
 #[test]
 fn without_a_declaration_only_the_method_counts() {
     let target = target(&[], None);
@@ -31,7 +30,6 @@ fn without_a_declaration_only_the_method_counts() {
     }
 }
 
-// HTP-5
 #[test]
 fn pattern_matches_the_whole_path_below_the_base_url() {
     for (pattern, request, expected) in [
@@ -58,7 +56,6 @@ fn pattern_matches_the_whole_path_below_the_base_url() {
     }
 }
 
-// HTP-5
 #[test]
 fn graphql_pattern_covers_no_mutation() {
     let target = target(&["GRAPHQL /graphql"], None);
@@ -73,7 +70,6 @@ fn graphql_pattern_covers_no_mutation() {
     }
 }
 
-// HTP-5
 #[test]
 fn exception_overrides_the_idempotent_method_that_it_names() {
     let target = target(&["PUT /tickets/* !comment", "/drafts/* !comment"], None);
@@ -88,7 +84,6 @@ fn exception_overrides_the_idempotent_method_that_it_names() {
     }
 }
 
-// HTP-5
 #[test]
 fn exception_covers_only_an_object_without_its_word() {
     let pattern = "POST /a !template !mcp !?rename";
@@ -105,7 +100,7 @@ fn exception_covers_only_an_object_without_its_word() {
     }
 }
 
-// HTP-5
+/// An idempotency key makes a write safe only where it is declared to, and only for its lifetime.
 #[test]
 fn key_counts_only_where_it_is_sent_and_declared_and_while_it_lasts() {
     let mut from_manifest = call("POST /a");

@@ -198,7 +198,6 @@ impl Repeats {
 mod tests {
     use super::*;
 
-    // HLD-2
     #[test]
     fn precedents_pass_to_a_successor() {
         let kinds = [Precedent::Confirmed, Precedent::Unresolved, Precedent::Unknown(EARLIER_STEP)];

@@ -130,7 +130,6 @@ fn journal(joins: &[&[u16]]) -> Vec<Step> {
     steps
 }
 
-// STP-7
 #[test]
 fn replay_reuses_successes_and_handled_failures() {
     let reused = |joins: &[&[u16]]| {
@@ -151,7 +150,6 @@ fn replay_reuses_successes_and_handled_failures() {
     assert_eq!(reused(&[&[404], &[200, ERROR, 201]]), [0, 1, 3]);
 }
 
-// STP-4, STP-7
 #[test]
 fn replay_resends_only_the_failures_of_a_join() {
     let steps = journal(&[&[ERROR, 201, 422], &[403]]);
@@ -167,7 +165,6 @@ fn replay_resends_only_the_failures_of_a_join() {
     assert_eq!((update.truncate, update.bytes, positions(&update)), (Some(3), -6, vec![(1, None)]));
 }
 
-// STP-14
 #[test]
 fn keys_depend_on_the_request_and_its_repetitions_but_not_on_its_place() {
     let keys = |names: [&str; 3], context| {
@@ -182,14 +179,12 @@ fn keys_depend_on_the_request_and_its_repetitions_but_not_on_its_place() {
     assert!(keys(["a", "b", "a"], context(2)).iter().all(|key| !first.contains(key)));
 }
 
-// STP-5
 #[test]
 fn requested_retries_outlast_an_hour() {
     let delays = (1..FLOW_RETRY.failures_max).filter_map(|retries| FLOW_RETRY.outage_delay_after(retries, b"key"));
     assert!(delays.sum::<Duration>() > Duration::from_secs(3_600));
 }
 
-// STP-5
 #[test]
 fn requested_retries_keep_their_key_and_are_bounded() {
     let mut steps = journal(&[&[200]]);
@@ -212,7 +207,6 @@ fn requested_retries_keep_their_key_and_are_bounded() {
     assert_eq!(steps.remove(0).finished.unwrap().0.unwrap_err().kind, StepErrorKind::Failed);
 }
 
-// STP-6, STP-12
 #[test]
 fn replay_follows_the_stored_order_and_detects_divergence() {
     let mut steps = journal(&[&[200, 200], &[200]]);
@@ -224,7 +218,6 @@ fn replay_follows_the_stored_order_and_detects_divergence() {
     assert_eq!(cursor.start(&request("other"), &LIMITS), Err(StartError::Diverged(2)));
 }
 
-// STP-11
 #[test]
 fn refresh_rejects_an_outcome_that_was_not_stored() {
     for (stored, is_same) in [(None, false), (Some(404), false), (Some(200), true)] {
@@ -238,7 +231,6 @@ fn refresh_rejects_an_outcome_that_was_not_stored() {
     }
 }
 
-// STP-13
 #[test]
 fn large_join_is_stored_in_parts() {
     let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
@@ -249,7 +241,7 @@ fn large_join_is_stored_in_parts() {
     assert_eq!(parts, [(COMMIT_STEPS_MAX, true), (COMMIT_STEPS_MAX, true), (1, false)]);
 }
 
-// STP-6
+/// The number of an execution's steps and the size of its journal are limited.
 #[test]
 fn limits_name_their_keys() {
     for (limits, key) in [

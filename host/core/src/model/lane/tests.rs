@@ -437,7 +437,7 @@ const ROUTE: [bool; LANES] = [true, false];
 const SOURCE: [bool; LANES] = [false, true];
 const BOTH: [bool; LANES] = [true, true];
 
-// CLM-3, CLM-5, CLM-8: two items, with every execution outcome.
+/// Two items, with every execution outcome.
 #[test]
 fn two_items_keep_order_in_all_interleavings() {
     for items in [[BOTH, BOTH], [BOTH, SOURCE], [ROUTE, BOTH], [SOURCE, SOURCE]] {
@@ -460,7 +460,7 @@ fn model_check_detects_injected_bugs() {
 mod slow {
     use super::*;
 
-    // CLM-3, CLM-8: three items, including one blocked by the heads of two different lanes.
+    /// Three items, including one blocked by the heads of two different lanes.
     #[test]
     fn three_items_keep_order_in_all_interleavings() {
         let failures = [Outcome::Dead { leaves: false }];

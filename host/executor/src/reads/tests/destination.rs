@@ -60,7 +60,6 @@ async fn call_error(response: SinkResponse) -> ReadCallError {
     call(&transport(&fixture, destination(&sink), LOOPBACK), &reader, "/records").await.unwrap_err()
 }
 
-// APP-24
 #[tokio::test]
 async fn read_of_an_old_run_does_not_reach_the_new_account() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -86,7 +85,6 @@ async fn read_of_an_old_run_does_not_reach_the_new_account() {
     }
 }
 
-// GST-4, URL-1
 #[tokio::test]
 async fn absolute_url_must_be_below_the_base_url() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -97,7 +95,6 @@ async fn absolute_url_must_be_below_the_base_url() {
     assert_eq!(call(&transport, &reader, &url("/proxy/records")).await.unwrap().status, 200);
 }
 
-// GST-4
 #[tokio::test]
 async fn private_address_and_unknown_destination_are_denied() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -123,7 +120,7 @@ async fn oversized_slow_and_closed_responses_are_classified() {
     assert_eq!((closed.outcome, closed.failure.class.as_str()), (CallOutcome::ConnectionError, "read_failed"));
 }
 
-// HTP-6
+/// A response that a rule has classified is treated like the corresponding status.
 #[tokio::test]
 async fn response_rules_keep_an_error_from_the_guest() {
     let sink = Sink::start(|request| {
@@ -150,7 +147,7 @@ async fn response_rules_keep_an_error_from_the_guest() {
     assert_eq!(call(&transport, &reader, "/other").await.unwrap().body, r#"{"error":"other"}"#);
 }
 
-// GST-2: A bad key is isolated regardless of how its call fails.
+/// A bad key is isolated regardless of how its call fails.
 #[tokio::test]
 async fn provider_error_on_one_key_fails_only_its_events() {
     let fixture = Fixture::new().await;
@@ -187,7 +184,6 @@ async fn provider_error_on_one_key_fails_only_its_events() {
     }
 }
 
-// CRD-1, CRD-3, CRD-6, GST-4
 #[tokio::test]
 async fn destination_supplies_base_url_credential_and_rate_limit() {
     const TOKEN: &str = "secret-token";
@@ -220,7 +216,6 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
     assert!(throttled.outcome == CallOutcome::Throttled && !throttled.failure.class.spends_budget());
 }
 
-// HTP-2
 #[tokio::test]
 async fn redirect_is_followed_only_below_the_base_url() {
     let sink = Sink::start(|request| {

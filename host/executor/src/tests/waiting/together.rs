@@ -128,7 +128,6 @@ fn races() -> impl Iterator<Item = (Rival, Sequel)> {
     [Rival::Signal, Rival::Child, Rival::Sleep].into_iter().flat_map(sequels)
 }
 
-// STP-11, STP-12
 #[tokio::test]
 async fn response_does_not_overtake_a_step_that_another_host_has_received() {
     let mut wrong = Vec::new();
@@ -151,7 +150,6 @@ async fn response_does_not_overtake_a_step_that_another_host_has_received() {
     assert!(wrong.is_empty(), "{wrong:?}");
 }
 
-// SLP-2, STP-11
 #[tokio::test]
 async fn guest_that_has_returned_is_replayed_if_its_timer_has_fired_on_another_host() {
     let env = TestEnv::start(|received| match received {
@@ -170,7 +168,6 @@ async fn guest_that_has_returned_is_replayed_if_its_timer_has_fired_on_another_h
     assert_eq!((env.state().await, env.winner().await), (WorkState::Done, Some(1)));
 }
 
-// STP-11, STP-13
 #[tokio::test]
 async fn response_that_arrives_as_another_step_ends_causes_no_replay() {
     let signal = Operation::Signal { address: address(), body: "null".into() };
@@ -216,7 +213,6 @@ async fn response_that_arrives_as_another_step_ends_causes_no_replay() {
     assert!(replayed.is_empty(), "{replayed:?}");
 }
 
-// SLP-1, STP-11
 #[tokio::test]
 async fn short_run_stays_in_memory_between_two_sleeps_that_end_together() {
     let env = TestEnv::start(|received| match received {
@@ -232,7 +228,6 @@ async fn short_run_stays_in_memory_between_two_sleeps_that_end_together() {
     assert_eq!((env.state().await, env.starts.load(Ordering::Relaxed)), (WorkState::Done, 1));
 }
 
-// CHD-1, STP-11
 #[tokio::test]
 async fn short_run_stays_in_memory_between_the_results_of_its_children() {
     const CHILDREN: u32 = 5;
@@ -258,7 +253,6 @@ async fn short_run_stays_in_memory_between_the_results_of_its_children() {
 mod slow {
     use super::*;
 
-    // STP-11, STP-12
     #[tokio::test]
     async fn guest_is_replayed_only_if_it_has_given_up_a_step_that_ended_before_its_response() {
         let mut wrong = Vec::new();

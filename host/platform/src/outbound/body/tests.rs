@@ -21,7 +21,6 @@ async fn decoded(header: &str, body: &[u8], piece_bytes: usize) -> Result<Vec<u8
     Ok(chunks.try_collect::<Vec<_>>().await?.concat())
 }
 
-// HTP-3
 #[tokio::test]
 async fn every_coding_is_decoded_and_truncation_is_noticed() {
     let gzip = read(GzipEncoder::new(TEXT)).await;
@@ -45,7 +44,6 @@ async fn every_coding_is_decoded_and_truncation_is_noticed() {
     }
 }
 
-// HTP-3
 #[tokio::test]
 async fn hostile_bodies_are_rejected() {
     assert_eq!(decoded("gzip", TEXT, 100).await, Err(BodyError::Corrupt("gzip")));
@@ -64,7 +62,6 @@ async fn hostile_bodies_are_rejected() {
     assert_eq!(decoded("zstd", &padding, 1 << 16).await, Err(BodyError::Corrupt("zstd")));
 }
 
-// SHR-8
 #[tokio::test]
 async fn decoder_yields_although_it_produces_nothing() {
     // Five bytes hold four empty blocks. The last block ends the stream.
@@ -80,7 +77,6 @@ async fn decoder_yields_although_it_produces_nothing() {
     assert_eq!(decoded("deflate", &empty_blocks(300_000), 1 << 20).await, Err(BodyError::Corrupt("deflate")));
 }
 
-// HTP-3
 #[tokio::test]
 async fn bomb_is_decoded_only_as_far_as_it_is_read() {
     // Each block repeats one byte 128 Ki times, which makes 12 GiB.

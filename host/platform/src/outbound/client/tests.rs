@@ -42,7 +42,6 @@ async fn untidy_head_is_read_up_to_a_limit_that_the_error_names() {
     assert!(error.to_string().contains("256 headers"), "{error}");
 }
 
-// HTP-3
 #[tokio::test]
 async fn body_in_an_unsupported_transfer_coding_is_not_returned() {
     let reply =
@@ -107,7 +106,8 @@ async fn busy_connection_is_eventually_replaced() {
     }
 }
 
-// HTP-12
+/// Whatever a server sends, a connection buffers a bounded amount. The connection is closed if it receives many more
+/// bytes than the response data that they contain.
 #[tokio::test]
 async fn flood_that_carries_little_or_no_data_is_cut_off() {
     let head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
@@ -126,7 +126,6 @@ async fn flood_that_carries_little_or_no_data_is_cut_off() {
     }
 }
 
-// HTP-12
 #[tokio::test]
 async fn body_in_short_lines_is_no_flood() {
     let lines = format!("20\r\n{}\r\n", "x".repeat(32)).repeat(30_000);
@@ -138,7 +137,7 @@ async fn body_in_short_lines_is_no_flood() {
     assert_eq!(response.body.len(), 32 * 30_000);
 }
 
-// HTP-12, STP-15
+/// A connection is closed as soon as its request is aborted or times out.
 #[tokio::test]
 async fn server_that_does_not_read_cannot_keep_the_body_of_a_request_that_is_over() {
     for is_answered in [false, true] {

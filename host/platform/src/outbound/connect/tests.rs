@@ -117,7 +117,6 @@ fn certificate_errors_are_readable() {
     assert!(other.starts_with("TLS handshake failed: ") && !other.contains("certificate"), "{other}");
 }
 
-// ACC-11
 #[tokio::test]
 async fn refusing_proxy_does_not_name_the_address() {
     let (_proxy, dialer) = proxied(403, &["127.0.0.0/8"], &[]).await;

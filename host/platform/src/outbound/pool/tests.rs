@@ -37,7 +37,8 @@ async fn get(pool: &TestPool, sink: &Sink, tenant: &str, name: &str) {
     pool.request(tenant.parse().ok().as_ref(), request).0.await.unwrap();
 }
 
-// SHR-7
+/// A DNS lookup counts against its tenant until it ends, even if its request was cancelled. Lookups that get no answer
+/// delay neither the lookups of other tenants nor any other work.
 #[test]
 fn abandoned_lookups_hold_only_their_tenants_share_of_threads() {
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build().unwrap();
@@ -63,7 +64,6 @@ fn abandoned_lookups_hold_only_their_tenants_share_of_threads() {
     assert_eq!(lookups.iter().count(), 64 + 16 + 10 + 8 + 6);
 }
 
-// SHR-5
 #[tokio::test]
 async fn many_hosts_of_one_tenant_do_not_close_the_connections_of_others() {
     let (started, lookups) = mpsc::channel();

@@ -54,7 +54,7 @@ async fn problems(fixture: &Fixture, blobs: &Blobs) -> String {
     findings.iter().filter(|finding| finding.is_problem()).map(Finding::to_string).collect()
 }
 
-// BLB-9
+/// A host on a copy of the database deletes no object of an original that is in use, and reports that.
 #[tokio::test]
 async fn copy_of_a_data_directory_deletes_nothing_of_the_original() {
     let (mut harness, old, location) = original(Fixture::starting_at(Env::system().now()).await).await;
@@ -80,7 +80,7 @@ async fn copy_of_a_data_directory_deletes_nothing_of_the_original() {
     assert!(!survives(&harness.blobs, old).await);
 }
 
-// BLB-9
+/// A database that has replaced its original deletes its objects within a week.
 #[tokio::test]
 async fn database_in_another_place_takes_over_once_the_original_is_gone() {
     for is_released in [false, true] {
@@ -102,7 +102,6 @@ async fn database_in_another_place_takes_over_once_the_original_is_gone() {
     }
 }
 
-// BLB-9
 #[tokio::test]
 async fn old_state_in_the_same_place_owns_the_location_only_if_its_host_did() {
     for is_clone in [false, true] {
@@ -133,7 +132,6 @@ async fn old_state_in_the_same_place_owns_the_location_only_if_its_host_did() {
     }
 }
 
-// BLB-9
 #[tokio::test]
 async fn empty_mount_point_does_not_end_an_erasure() {
     let (harness, blob, location) = original(Fixture::starting_at(Env::system().now()).await).await;
@@ -145,7 +143,6 @@ async fn empty_mount_point_does_not_end_an_erasure() {
     assert_eq!(fixture.store.blobs().discarded(None).await.unwrap(), []);
 }
 
-// BLB-9, MOV-1
 #[tokio::test]
 async fn move_hands_over_the_location_only_if_its_source_owns_it() {
     let fixture = Fixture::starting_at(Env::system().now()).await;
@@ -160,7 +157,6 @@ async fn move_hands_over_the_location_only_if_its_source_owns_it() {
     }
 }
 
-// BLB-9
 #[forebay_testkit::apply(forebay_testkit::local_servers)]
 #[tokio::test]
 async fn dump_in_another_database_deletes_nothing_but_any_host_of_the_original_does() {

@@ -35,7 +35,6 @@ fn judge(destination: &Destination, case: &Value) -> (Verdict, Option<usize>) {
     by_rule.unwrap_or((Verdict::of(status, &headers, NOW), None))
 }
 
-// CRD-18, HTP-6
 #[test]
 fn every_preset_gives_a_destination_that_judges_its_samples() {
     for ApiPreset { name, evidence, .. } in ApiPreset::all() {
@@ -64,7 +63,6 @@ fn every_preset_gives_a_destination_that_judges_its_samples() {
     }
 }
 
-// TEN-3
 #[test]
 fn openai_may_take_ten_minutes_unless_a_tenant_owns_the_destination() {
     let limits = InFlightMax { messages: 200, bytes: 64 << 20 };
@@ -81,7 +79,6 @@ fn openai_may_take_ten_minutes_unless_a_tenant_owns_the_destination() {
     }
 }
 
-// HTP-5
 #[test]
 fn presets_declare_searches_safe_but_no_request_that_creates_something() {
     let mutation = r#"{"query":"mutation { create }"}"#;
@@ -100,7 +97,6 @@ fn presets_declare_searches_safe_but_no_request_that_creates_something() {
     }
 }
 
-// HTP-5
 #[test]
 fn presets_tell_harmless_writes_from_similar_ones_that_add_something() {
     let assignees = r#"{"assignees":["a"]}"#;
@@ -172,7 +168,6 @@ fn idempotent_is_a_flag_or_a_list_on_the_command_line() {
     assert_eq!(["true", "/a, PATCH /b/*"].map(value), [json!(true), json!(["/a", "PATCH /b/*"])]);
 }
 
-// CRD-18
 #[test]
 fn own_keys_take_precedence_over_the_preset() {
     let own = json!({"preset": "notion", "url": "https://a.example/", "credential": null, "headers": {"a": "1"}});
@@ -184,7 +179,6 @@ fn own_keys_take_precedence_over_the_preset() {
     );
 }
 
-// HTP-6, HTP-7
 #[test]
 fn mistakes_name_their_key() {
     let rules = |rule: Value| json!({"preset": "stripe", "response_rules": [rule]});

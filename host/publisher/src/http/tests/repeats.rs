@@ -32,7 +32,6 @@ async fn decide(adapter: &HttpAdapter, destination: &Destination, payload: Paylo
     report.decide(state, &destination.policy(), Env::system().now())
 }
 
-// HTP-5
 #[tokio::test]
 async fn write_is_held_exactly_if_it_may_have_been_carried_out() {
     let cut = SinkResponse::Truncated("HTTP/1.1 201 X\r\ncontent-length: 100\r\n\r\nx".to_owned());
@@ -61,7 +60,6 @@ async fn write_is_held_exactly_if_it_may_have_been_carried_out() {
     }
 }
 
-// HTP-5
 #[test]
 fn slow_503_may_follow_the_effect() {
     let status = StatusCode::SERVICE_UNAVAILABLE;
@@ -71,7 +69,6 @@ fn slow_503_may_follow_the_effect() {
     assert!(treatment == step::Treatment::Doubt);
 }
 
-// HTP-5
 #[tokio::test]
 async fn declaration_or_explicit_policy_restores_repeats() {
     let sink = Sink::start(|_| SinkResponse::status(502)).await;
@@ -92,7 +89,6 @@ async fn declaration_or_explicit_policy_restores_repeats() {
     assert!(matches!(decide(&adapter, &destination, payload()).await, AfterAttempt::RetryAt(_)), "a message");
 }
 
-// HTP-5
 #[tokio::test]
 async fn write_is_not_sent_again_once_the_api_may_have_forgotten_its_key() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -112,7 +108,6 @@ async fn write_is_not_sent_again_once_the_api_may_have_forgotten_its_key() {
     }
 }
 
-// HTP-5
 #[tokio::test]
 async fn write_reuses_a_connection_unless_that_has_been_idle() {
     let mut sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -133,7 +128,6 @@ async fn write_reuses_a_connection_unless_that_has_been_idle() {
     assert_ne!(peer().await, previous);
 }
 
-// HTP-5
 #[tokio::test]
 async fn flow_repeats_a_write_of_unknown_outcome_only_under_its_own_key() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
@@ -151,7 +145,6 @@ async fn flow_repeats_a_write_of_unknown_outcome_only_under_its_own_key() {
     }
 }
 
-// HTP-5
 #[test]
 fn presets_except_the_calls_whose_options_make_them_add_something() {
     for (preset, method, path, safe, adding) in [

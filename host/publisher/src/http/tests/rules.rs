@@ -38,7 +38,6 @@ fn body_for_flow(report: AttemptReport) -> Bytes {
     report.step_outcome.unwrap().unwrap().body
 }
 
-// HTP-6
 #[tokio::test]
 async fn message_with_an_error_in_a_200_is_not_delivered() {
     for (code, outcome, is_spent) in [
@@ -57,7 +56,6 @@ async fn message_with_an_error_in_a_200_is_not_delivered() {
     assert_eq!(report_for(error("other"), None).await.result.outcome(), Outcome::Published);
 }
 
-// HTP-6, STP-5
 #[tokio::test]
 async fn step_is_retried_and_keeps_the_response_for_its_flow() {
     // The host has no credential that could be corrected.
@@ -81,7 +79,7 @@ async fn step_is_retried_and_keeps_the_response_for_its_flow() {
     assert_eq!(report_for(error("throttled"), Some(once)).await.result.outcome(), RETRIABLE);
 }
 
-// HTP-6
+/// A message does not count as delivered after a 2xx response if a rule needs the start of its body and cannot read it.
 #[tokio::test]
 async fn success_is_uncertain_if_the_rules_cannot_see_its_body() {
     let head = |status: u16| format!("HTTP/1.1 {status} X\r\ncontent-length: 1000\r\n\r\n");
@@ -98,7 +96,7 @@ async fn success_is_uncertain_if_the_rules_cannot_see_its_body() {
     assert_eq!(report_for(SinkResponse::Truncated(head(202)), None).await.result.outcome(), Outcome::Published);
 }
 
-// HTP-1, HTP-6, HTP-7
+/// A destination's constant headers are sent only below its base URL, and never replace a request's own.
 #[tokio::test]
 async fn rules_and_headers_apply_only_below_the_base_url() {
     let mut sink = Sink::start(|_| error("transient")).await;

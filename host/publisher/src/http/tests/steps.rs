@@ -40,7 +40,6 @@ async fn final_response(sink: &Sink, access: &Access, step: StepCall) -> Option<
     (report.result.outcome() == Outcome::Published).then(|| report.step_outcome.unwrap().unwrap())
 }
 
-// STP-5
 #[tokio::test]
 async fn allowed_status_goes_to_the_flow_at_once() {
     for status in [401, 429, 502, 503] {
@@ -54,7 +53,7 @@ async fn allowed_status_goes_to_the_flow_at_once() {
     }
 }
 
-// STP-5, HTP-8
+/// A flow can read the cookies that a response sets, unless the host has added a credential to the request.
 #[tokio::test]
 async fn only_the_credential_of_the_host_hides_a_401_or_a_cookie() {
     let sink = Sink::start(|request| {
@@ -84,7 +83,7 @@ async fn only_the_credential_of_the_host_hides_a_401_or_a_cookie() {
     }
 }
 
-// HTP-5, BLB-7
+/// While a body is transferred, a step's timeout bounds the time without progress, not the total time.
 #[tokio::test]
 async fn response_may_outlast_the_timeout_unless_it_stalls() {
     /// A drip takes at least 5 ms for each byte.
@@ -124,7 +123,6 @@ async fn response_may_outlast_the_timeout_unless_it_stalls() {
     assert_eq!(join_all(cases).await, [vec![Ok(BODY_BYTES); 3], vec![Err(Outcome::Unknown); 3]].concat());
 }
 
-// SHR-9
 #[tokio::test]
 async fn stalled_streams_of_one_tenant_do_not_delay_the_large_responses_of_another() {
     const MEMORY_BYTES: u64 = 2 << 20;

@@ -63,7 +63,6 @@ mod tests {
     use super::super::syntax::example;
     use super::*;
 
-    // DST-2
     #[test]
     fn dry_run_keeps_tables_and_functions_and_matches_no_row() {
         for (sql, expected) in [

@@ -151,14 +151,12 @@ mod tests {
     use super::*;
 
     /// The next call finds this error on a pooled connection, and must reconnect instead of losing an attempt.
-    // DST-1
     #[test]
     fn end_of_an_idle_connection_is_a_disconnection() {
         let error = Error::Server { number: 4031, state: "HY000".to_owned(), message: String::new() };
         assert!(matches!(error.into(), CallError::Disconnected(_)));
     }
 
-    // ACC-11
     #[test]
     fn missing_privilege_is_named_without_the_address_of_the_host() {
         for (number, message, expected) in [
@@ -185,7 +183,6 @@ mod tests {
         }
     }
 
-    // DST-12
     #[test]
     fn value_is_never_taken_for_a_name() {
         for (number, message, expected) in [

@@ -330,7 +330,6 @@ mod tests {
     use super::super::syntax::example;
     use super::*;
 
-    // DST-4, DST-7
     #[test]
     fn columns_of_parameters_are_found() {
         for (sql, expected) in [
@@ -365,7 +364,6 @@ mod tests {
         }
     }
 
-    // DST-4
     #[test]
     fn column_of_a_json_table_gets_only_the_values_at_its_key() {
         let statement = example(
@@ -377,7 +375,6 @@ mod tests {
         assert_eq!(texts, [["3"], ["1"]]);
     }
 
-    // DST-4
     #[test]
     fn only_digits_that_are_no_member_are_refused() {
         let is_refused = |kind: &str, text: &str| index_like(text).is_some_and(|digits| lacks_member(kind, digits));

@@ -208,7 +208,6 @@ pub(super) fn put_string(payload: &mut Vec<u8>, string: &[u8]) {
 mod tests {
     use super::*;
 
-    // DST-6
     #[tokio::test]
     async fn large_packet_is_refused_at_its_header_and_so_are_endless_small_ones() {
         for (stream, expected) in [(b"\xff\xff\x7f\x01".to_vec(), 0), (b"\x01\0\0\x01x".repeat(80_000), 74_898)] {

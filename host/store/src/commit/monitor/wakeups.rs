@@ -177,7 +177,6 @@ mod tests {
     use crate::queue::survey::ChangedWork;
     use crate::testing::{self, START};
 
-    // SQL-13
     #[tokio::test(start_paused = true)]
     async fn only_rows_that_this_host_leaves_are_announced() {
         let peers = Peers::default();
@@ -202,7 +201,6 @@ mod tests {
         assert!(timeout(2 * LOCAL_CLAIM_TIME, peers.pending()).await.is_err());
     }
 
-    // SQL-13
     #[tokio::test(start_paused = true)]
     async fn news_for_other_hosts_wakes_the_monitor() {
         let peers = Peers::default();
@@ -217,7 +215,6 @@ mod tests {
         monitor.finish();
     }
 
-    // SQL-13, WRK-4
     #[tokio::test(start_paused = true)]
     async fn each_kind_of_change_wakes_other_hosts() {
         let clock = Arc::new(ManualClock::at(START));

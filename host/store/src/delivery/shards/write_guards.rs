@@ -141,7 +141,6 @@ mod tests {
     use crate::testing::{START, tenant};
     use crate::tests::start;
 
-    // LAN-10, TEN-6
     #[apply(all_engines)]
     #[tokio::test]
     async fn guard_grants_each_trial_once_and_ends_with_a_success_its_age_or_its_tenant() {

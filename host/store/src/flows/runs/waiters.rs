@@ -356,7 +356,6 @@ mod tests {
         std::iter::from_fn(read).count()
     }
 
-    // ANS-2
     #[test]
     fn waiters_share_their_polls_and_slow_down_with_age() {
         let waiters = Waiters::new(Arc::new(ManualClock::at(START)));
@@ -372,7 +371,6 @@ mod tests {
         assert_eq!(next_poll(now, now, POLL_MS_MIN), now + Duration::from_millis(POLL_MS_MIN));
     }
 
-    // ANS-2
     #[test]
     fn commit_during_a_read_causes_another() {
         let (waiters, now) = (Waiters::new(Arc::new(ManualClock::at(START))), Duration::from_secs(1));
@@ -383,7 +381,6 @@ mod tests {
         assert_eq!(waiters.registry.lock().take_due(now).0, [woken.key]);
     }
 
-    // ANS-2
     #[tokio::test(start_paused = true)]
     async fn new_waiter_or_its_commit_wakes_the_reader() {
         let waiters = Waiters::new(Arc::new(ManualClock::at(START)));

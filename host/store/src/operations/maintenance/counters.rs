@@ -303,7 +303,6 @@ mod tests {
 
     use super::*;
 
-    // STA-1
     #[test]
     fn mismatch_reports_both_values() {
         let mismatch = CounterMismatch { name: "ready messages".to_owned(), value: -1, rows: 2 };

@@ -25,7 +25,6 @@ async fn abort(fixture: &Fixture, id: WorkItemId) -> Execution<'_> {
     run
 }
 
-// STP-15
 #[apply(all_engines)]
 #[tokio::test]
 async fn request_that_is_not_in_flight_ends_with_its_abort() {
@@ -46,7 +45,6 @@ async fn request_that_is_not_in_flight_ends_with_its_abort() {
     }
 }
 
-// STP-15
 #[apply(all_engines)]
 #[tokio::test]
 async fn request_in_flight_keeps_its_run_open_and_gets_no_further_attempt() {
@@ -81,7 +79,6 @@ async fn request_in_flight_keeps_its_run_open_and_gets_no_further_attempt() {
     }
 }
 
-// CAN-1, CAN-2, RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn forced_run_is_listed_and_not_replayed_until_its_request_has_ended() {
@@ -103,7 +100,6 @@ async fn forced_run_is_listed_and_not_replayed_until_its_request_has_ended() {
     assert_settled(&fixture).await;
 }
 
-// STP-15
 #[apply(all_engines)]
 #[tokio::test]
 async fn abort_leaves_a_response_and_other_requests_alone() {

@@ -6,7 +6,6 @@ use forebay_core::model::ids::AuditId;
 use super::*;
 use crate::{AuditFilter, RowId};
 
-// ACC-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn owners_are_returned_in_order() {
@@ -20,7 +19,6 @@ async fn owners_are_returned_in_order() {
     assert_eq!(fixture.store.queries().owners(&rows).await.unwrap(), expected);
 }
 
-// ACC-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn audit_entries_are_updated_listed_and_purged() {

@@ -30,7 +30,6 @@ async fn claim_actions(fixture: &Fixture) -> Vec<ClaimedWorkItem> {
     fixture.store.leases().claim(ClaimRequest { work_types: APPLY.to_vec(), ..fixture.claim_request(8) }).await.unwrap()
 }
 
-// TL-4, CLM-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn action_is_handed_off_once_as_its_own_work_type() {
@@ -68,7 +67,6 @@ async fn action_is_handed_off_once_as_its_own_work_type() {
     fixture.assert_counters_match().await;
 }
 
-// TL-4, TL-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn stale_lease_or_attempt_cannot_hand_off() {
@@ -104,7 +102,6 @@ async fn duplicate_action_is_not_stored() {
     fixture.assert_counters_match().await;
 }
 
-// RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn dead_action_is_listed_and_replayed_once() {
@@ -128,7 +125,6 @@ async fn dead_action_is_listed_and_replayed_once() {
     fixture.assert_counters_match().await;
 }
 
-// GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn pending_action_pins_its_generation() {
@@ -163,7 +159,6 @@ async fn pending_action_pins_its_generation() {
     let drained = fixture.store.work().drain_generation(&pack(), first, DrainTarget::DeadLetter, NOW).await.unwrap();
     assert_eq!((drained.rows, drained.remaining), (1, 0));
     assert_eq!(fixture.message_state(dead_lettered.id).await, MessageState::Dead);
-    // TL-3
     fixture.store.messages().redrive(vec![dead_lettered.id], NOW).await.unwrap();
     let redriven = fixture.store.queries().message(dead_lettered.id).await.unwrap().unwrap().entry;
     assert_eq!((redriven.state, redriven.due_at), (MessageState::Scheduled, NOW + LEASE));

@@ -35,7 +35,6 @@ pub(super) async fn erase_source(fixture: &Fixture, source: &str) {
     fixture.assert_counters_match().await;
 }
 
-// RET-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn lane_is_deleted_only_without_work() {
@@ -56,7 +55,6 @@ async fn lane_is_deleted_only_without_work() {
     fixture.assert_counters_match().await;
 }
 
-// RET-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn webhook_that_races_with_the_deletion_of_its_lane_is_run() {
@@ -77,7 +75,7 @@ async fn webhook_that_races_with_the_deletion_of_its_lane_is_run() {
     fixture.assert_counters_match().await;
 }
 
-// RET-5
+/// Any number of hosts may run retention concurrently, and they divide the work.
 #[apply(all_engines)]
 #[tokio::test]
 async fn hosts_delete_disjoint_shares() {
@@ -94,7 +92,8 @@ async fn hosts_delete_disjoint_shares() {
     assert_eq!(count(&fixture, "receipt").await, 0);
 }
 
-// RET-9
+/// A generation stays while a retained execution or timer names it. Before a generation is deleted, the host closes it
+/// to new work and waits for open transactions.
 #[apply(all_engines)]
 #[tokio::test]
 async fn generation_is_closed_and_then_deleted_unless_something_names_it() {
@@ -120,7 +119,6 @@ async fn generation_is_closed_and_then_deleted_unless_something_names_it() {
     assert_eq!(purge_generations(&fixture, closed).await, [1, 2, 4, 5, 6]);
 }
 
-// RET-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn generation_that_a_rollback_went_to_outlasts_the_one_that_it_left() {
@@ -137,7 +135,6 @@ async fn generation_that_a_rollback_went_to_outlasts_the_one_that_it_left() {
     assert_eq!(purge_generations(&fixture, &mut ClosedGenerations::default()).await, [1, 2, 3, 4]);
 }
 
-// DST-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn last_generation_with_the_former_name_of_a_sql_destination_is_kept() {
@@ -155,7 +152,7 @@ async fn last_generation_with_the_former_name_of_a_sql_destination_is_kept() {
     assert_eq!(purge_generations(&fixture, &mut ClosedGenerations::default()).await, [-1, -2, 3, -4, 5, 6]);
 }
 
-// RET-9
+/// A removed pack's generation numbers are not reused while a host may still know them.
 #[apply(all_engines)]
 #[tokio::test]
 async fn removed_pack_outlasts_its_runs_and_never_reuses_a_number() {
@@ -186,7 +183,8 @@ async fn removed_pack_outlasts_its_runs_and_never_reuses_a_number() {
     assert_eq!(count(&fixture, "pack").await, 0);
 }
 
-// ERA-3
+/// Only keyed hashes of an erased event's keys and body stay, for `retention.events_days`. Nothing is stored of a
+/// duplicate.
 #[apply(all_engines)]
 #[tokio::test]
 async fn deduplication_decides_as_before_an_erasure() {
@@ -222,7 +220,6 @@ async fn deduplication_decides_as_before_an_erasure() {
     assert_eq!(send(ReusedKey::NewEvent, "ada", "first").await, "stored");
 }
 
-// ERA-1, ERA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn erasure_of_a_failed_head_unblocks_its_lane_and_needs_the_key_from_then_on() {
@@ -242,7 +239,8 @@ async fn inputs(fixture: &Fixture) -> i64 {
     count(fixture, "step WHERE length(request_body) > 0 OR path <> ''").await
 }
 
-// ERA-1
+/// The input and outcome of an erased child, and the key and body of an erased signal, are also erased from the
+/// journals of other runs.
 #[apply(all_engines)]
 #[tokio::test]
 async fn erasure_reaches_the_journals_of_a_failed_parent_and_its_replay() {
@@ -267,7 +265,6 @@ async fn erasure_reaches_the_journals_of_a_failed_parent_and_its_replay() {
     assert!(error.message.contains("erased"), "{error:?}");
 }
 
-// ERA-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn unfinished_parent_keeps_the_result_of_an_erased_child_until_it_ends() {

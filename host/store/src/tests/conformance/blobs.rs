@@ -70,7 +70,7 @@ async fn purge(fixture: &Fixture) -> Vec<BlobId> {
     sweep(fixture).await
 }
 
-// BLB-3, BLB-4
+/// Blobs count towards their tenant's storage quota from their first byte.
 #[apply(all_engines)]
 #[tokio::test]
 async fn blob_counts_towards_the_quota_of_its_owner() {
@@ -105,7 +105,7 @@ async fn blob_counts_towards_the_quota_of_its_owner() {
     assert_eq!(begin(&fixture, deleted_run, 0).await.1, BlobReservation::Abandoned);
 }
 
-// BLB-2
+/// A failure at any point leaks neither an object nor quota.
 #[apply(all_engines)]
 #[tokio::test]
 async fn abandoned_attempts_leave_nothing_behind() {
@@ -137,7 +137,6 @@ async fn abandoned_attempts_leave_nothing_behind() {
     assert_eq!(usage(&fixture).await.blob_bytes, 20);
 }
 
-// BLB-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn blob_is_not_wanted_once_its_run_is_cancelled_by_force() {
@@ -151,7 +150,8 @@ async fn blob_is_not_wanted_once_its_run_is_cancelled_by_force() {
     }
 }
 
-// BLB-5
+/// A blob is kept until all of these have been deleted: the execution that stored it, that execution's replays, and all
+/// of its ancestors and their descendants. Successors and timers do not count among those.
 #[apply(all_engines)]
 #[tokio::test]
 async fn blob_is_kept_until_its_whole_family_is_deleted() {
@@ -192,7 +192,8 @@ async fn blob_is_kept_until_its_whole_family_is_deleted() {
     assert_eq!(usage(&fixture).await.blob_bytes, 0);
 }
 
-// BLB-5, CHD-4
+/// A blob is kept as long as any execution that has received its ID in an input, a result, a signal or a timer's
+/// payload.
 #[apply(all_engines)]
 #[tokio::test]
 async fn blob_is_kept_for_the_successors_whose_input_names_it() {

@@ -9,7 +9,6 @@ use super::*;
 
 const MIB: usize = 1024 * 1024;
 
-// COA-4, RET-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events() {

@@ -19,7 +19,6 @@ fn retry_tomorrow() -> Disposition {
     Disposition::Retry { failure: failure(), run_after: START + DAY, leaves_lane: false, changes: None }
 }
 
-// CAN-1, CAN-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_without_steps_ends_at_once_and_its_lanes_advance() {
@@ -47,7 +46,6 @@ async fn run_without_steps_ends_at_once_and_its_lanes_advance() {
     }
 }
 
-// CAN-1, CAN-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_with_steps_is_cancelled_in_any_state() {
@@ -95,7 +93,6 @@ async fn run_with_steps_is_cancelled_in_any_state() {
     assert_settled(&fixture).await;
 }
 
-// CAN-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn requests_in_flight_end_first_and_the_compensation_is_sent() {
@@ -131,7 +128,6 @@ async fn requests_in_flight_end_first_and_the_compensation_is_sent() {
     assert_settled(&fixture).await;
 }
 
-// CAN-1, CAN-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_force_ends_shielded_steps_and_children() {
@@ -169,7 +165,6 @@ async fn only_force_ends_shielded_steps_and_children() {
     }
 }
 
-// CAN-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn later_steps_have_no_effect_even_after_the_run_has_noticed() {
@@ -189,7 +184,6 @@ async fn later_steps_have_no_effect_even_after_the_run_has_noticed() {
     assert_settled(&fixture).await;
 }
 
-// CAN-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_that_finishes_before_it_notices_has_succeeded() {
@@ -204,7 +198,6 @@ async fn run_that_finishes_before_it_notices_has_succeeded() {
     assert_eq!((outcomes(&fixture, id).await.remove(1), fixture.drain().await), ("run_cancelled".to_owned(), vec![]));
 }
 
-// CAN-2, CAN-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn descendants_are_cancelled_in_the_same_way() {
@@ -233,7 +226,6 @@ async fn descendants_are_cancelled_in_the_same_way() {
     assert_settled(&fixture).await;
 }
 
-// CAN-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn children_of_a_replay_that_has_not_run_can_compensate() {
@@ -252,7 +244,6 @@ async fn children_of_a_replay_that_has_not_run_can_compensate() {
     assert_settled(&fixture).await;
 }
 
-// CAN-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn locked_child_is_cancelled_later() {
@@ -272,7 +263,6 @@ async fn locked_child_is_cancelled_later() {
     assert_settled(&fixture).await;
 }
 
-// CAN-3, STP-13
 #[apply(all_engines)]
 #[tokio::test]
 async fn thousands_of_steps_and_children_are_cancelled_in_pages_across_a_restart() {
@@ -300,7 +290,6 @@ async fn thousands_of_steps_and_children_are_cancelled_in_pages_across_a_restart
     assert_settled(&fixture).await;
 }
 
-// CAN-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn cancellation_reaches_the_children_of_a_finished_child() {
@@ -314,7 +303,7 @@ async fn cancellation_reaches_the_children_of_a_finished_child() {
     assert_settled(&fixture).await;
 }
 
-// CAN-3
+/// A cancellation reaches all unfinished descendants, however fast they multiply.
 #[apply(all_engines)]
 #[tokio::test]
 async fn family_cannot_grow_while_it_is_being_cancelled() {

@@ -14,7 +14,6 @@ fn keys(rows: &[CheckpointRow]) -> Vec<(u64, u64)> {
     rows.iter().map(|row| (row.epoch, row.number)).collect()
 }
 
-// TL-2, TL-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn checkpoints_are_pruned_and_fenced_by_lease() {
@@ -42,7 +41,6 @@ async fn checkpoints_are_pruned_and_fenced_by_lease() {
     assert_eq!(remaining, [other.shard]);
 }
 
-// TL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn store_identity_is_stable_and_unique() {
@@ -55,7 +53,6 @@ async fn store_identity_is_stable_and_unique() {
     assert_ne!(second.store.identity().await.unwrap(), identity);
 }
 
-// TL-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn uncertain_attempts_accumulate_across_generations() {

@@ -7,7 +7,6 @@ use crate::commit::transaction::{Transaction, TxClock, TxContext};
 use crate::queue::candidate::{BOUNDS, BY_ID, EXPIRED, READY, READY_OF_TENANT, TENANTS_AFTER};
 use crate::queue::claiming;
 
-// CLM-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_claims_do_not_overlap() {
@@ -32,7 +31,6 @@ async fn concurrent_claims_do_not_overlap() {
     assert!(claimed.iter().all(|item| (item.attempt, item.epoch, item.reclaimed) == (1, 1, false)));
 }
 
-// CLM-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn claim_filters_by_pack_and_generation() {
@@ -56,7 +54,6 @@ async fn claim_filters_by_pack_and_generation() {
     assert_eq!(ids(&fixture.claim(10).await), [old]);
 }
 
-// CLM-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn claim_filters_by_work_type() {
@@ -68,7 +65,6 @@ async fn claim_filters_by_work_type() {
     assert_eq!(fixture.claim(10).await.len(), 1);
 }
 
-// CLM-1, CLM-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn claim_by_id_applies_normal_eligibility_rules() {
@@ -107,7 +103,6 @@ async fn claim_by_id_applies_normal_eligibility_rules() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn heads_are_claimed_in_arrival_order() {
@@ -122,7 +117,6 @@ async fn heads_are_claimed_in_arrival_order() {
     assert_eq!(ids(&fixture.claim(10).await), heads[2..]);
 }
 
-// CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn busy_lane_does_not_starve_new_lane() {
@@ -144,7 +138,6 @@ async fn busy_lane_does_not_starve_new_lane() {
     }
 }
 
-// CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn lane_order_survives_clock_rollback() {
@@ -162,7 +155,6 @@ async fn lane_order_survives_clock_rollback() {
     }
 }
 
-// CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn delayed_item_keeps_its_position_once_due() {
@@ -181,7 +173,8 @@ async fn delayed_item_keeps_its_position_once_due() {
     assert_eq!(ids(&fixture.claim(10).await), [delayed, later]);
 }
 
-// CLM-5
+/// The claim's compare-and-swap also reclaims a row whose lease has expired. The former owner's later complete, fail,
+/// renew or release has no effect, because every transition checks the lease token and ownership epoch.
 #[apply(all_engines)]
 #[tokio::test]
 async fn reclaim_fences_previous_owner() {
@@ -212,7 +205,6 @@ async fn reclaim_fences_previous_owner() {
     assert_eq!(fixture.finish(&winner, done(vec![])).await, FinishOutcome::Applied);
 }
 
-// SCH-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn overdue_row_does_not_mask_the_deadlines_of_other_generations() {
@@ -231,7 +223,6 @@ async fn overdue_row_does_not_mask_the_deadlines_of_other_generations() {
     assert_eq!(fixture.queue_state(2).await.lease_ends_at, Some(leased.lease_until));
 }
 
-// PRS-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn stale_only_skips_fresh_rows() {
@@ -246,7 +237,6 @@ async fn stale_only_skips_fresh_rows() {
     assert_eq!(ids(&fixture.claim(10).await), [fresh]);
 }
 
-// SCH-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn claimable_work_notifies_subscribers() {
@@ -263,7 +253,7 @@ async fn claimable_work_notifies_subscribers() {
     assert!(work.has_changed().unwrap());
 }
 
-// CLM-2: claim decisions use only the WorkItem row.
+/// Selection and the swap read only the WorkItem's columns, and no mutable field of the Event.
 #[apply(all_engines)]
 #[tokio::test]
 async fn claim_statements_do_not_read_events() {
@@ -301,7 +291,7 @@ async fn claim_statements_do_not_read_events() {
     }
 }
 
-// CLM-3: two hosts can assign the same lane ordinal in different lanes.
+/// Items are ordered by lane ordinal first, but two hosts can assign the same one in different lanes.
 #[apply(all_engines)]
 #[tokio::test]
 async fn ties_are_ordered_by_due_time_then_creation_time_then_id() {
@@ -319,7 +309,7 @@ async fn ties_are_ordered_by_due_time_then_creation_time_then_id() {
     assert_eq!(fixture.drain().await, expected);
 }
 
-// CLM-4
+/// Other work types in the table are invisible, including to readiness checks.
 #[apply(all_engines)]
 #[tokio::test]
 async fn promotion_and_peek_ignore_foreign_work_types() {
@@ -337,7 +327,6 @@ async fn promotion_and_peek_ignore_foreign_work_types() {
     assert_eq!(raw.count("SELECT state FROM work_item WHERE work_type = 9").await, 0);
 }
 
-// PRS-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn budget_counts_claims_of_the_same_transaction() {
@@ -349,7 +338,7 @@ async fn budget_counts_claims_of_the_same_transaction() {
     assert_eq!(fixture.store.leases().claim(ClaimRequest { only: Some(queue[19]), ..request() }).await.unwrap(), []);
 }
 
-// CLM-14
+/// A WorkItem that crashes its host must not make the others fail with it.
 #[apply(all_engines)]
 #[tokio::test]
 async fn runs_whose_leases_keep_expiring_are_claimed_one_at_a_time() {
@@ -372,7 +361,8 @@ async fn runs_whose_leases_keep_expiring_are_claimed_one_at_a_time() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-14, PRG-2
+/// An expiry does not count if the host that takes over the WorkItem has seen an outage of the database since the lease
+/// was last renewed.
 #[apply(all_engines)]
 #[tokio::test]
 async fn lease_that_expires_in_an_outage_counts_no_crash() {

@@ -25,7 +25,7 @@ const ALL: &[QueueClass] = &QueueClass::ALL;
 const BULK: &[QueueClass] = &[QueueClass::Bulk];
 const LATENCY: &[QueueClass] = &[QueueClass::Interactive, QueueClass::Default];
 
-// QCL-1
+/// An executor's queue classes are a hard filter.
 #[apply(all_engines)]
 #[tokio::test]
 async fn class_filter_covers_fresh_delayed_and_stale_rows() {
@@ -51,7 +51,7 @@ async fn class_filter_covers_fresh_delayed_and_stale_rows() {
     assert_eq!(ids(&claim(&fixture, 10, LATENCY, &[]).await), [normal, urgent]);
 }
 
-// QCL-2, CLM-3
+/// Preferred heads are selected before the others, in the usual order within each tier.
 #[apply(all_engines)]
 #[tokio::test]
 async fn preferred_classes_are_claimed_first_in_order() {
@@ -67,7 +67,8 @@ async fn preferred_classes_are_claimed_first_in_order() {
     assert_eq!(ids(&claim(&fixture, 4, ALL, BULK).await), normal[2..], "should fall back to other classes");
 }
 
-// QCL-3
+/// A preference never lets an item overtake others in any of its ordering lanes, because it considers only items that
+/// are first in all of them.
 #[apply(all_engines)]
 #[tokio::test]
 async fn preference_does_not_override_lane_order() {
@@ -82,7 +83,6 @@ async fn preference_does_not_override_lane_order() {
     assert_eq!(ids(&claim(&fixture, 10, ALL, BULK).await), [preferred]);
 }
 
-// QCL-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn no_preference_claims_in_arrival_order() {
@@ -95,7 +95,6 @@ async fn no_preference_claims_in_arrival_order() {
     assert_eq!(ids(&claim(&fixture, 10, ALL, &[]).await), expected);
 }
 
-// QCL-4, QCL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn stale_reclaim_ignores_preference() {
@@ -111,7 +110,6 @@ async fn stale_reclaim_ignores_preference() {
     assert_eq!(ids(&claim(&fixture, 10, ALL, BULK).await), [bulk, fresh], "stale rows precede fresh rows");
 }
 
-// PRS-2, PRS-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn processing_count_includes_stale_rows() {

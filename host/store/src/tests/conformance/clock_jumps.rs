@@ -48,7 +48,6 @@ async fn eligible_at(fixture: &Fixture, id: MessageId) -> Timestamp {
     fixture.store.queries().message(id).await.unwrap().unwrap().entry.eligible_at
 }
 
-// TL-15
 #[apply(all_engines)]
 #[tokio::test]
 async fn acceptance_moves_delays_and_no_named_time() {
@@ -85,7 +84,7 @@ async fn acceptance_moves_delays_and_no_named_time() {
     }
 }
 
-// TL-15, TEN-10
+/// Accepting a clock jump shortens no lifetime, and moves no point in time that a sender has named.
 #[apply(all_engines)]
 #[tokio::test]
 async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
@@ -136,7 +135,6 @@ async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
     }
 }
 
-// TL-12, TL-15
 #[tokio::test]
 async fn correction_of_a_wrong_boot_leaves_older_delays_alone() {
     for error_ms in [HOUR_MS, -HOUR_MS] {
@@ -152,7 +150,6 @@ async fn correction_of_a_wrong_boot_leaves_older_delays_alone() {
     }
 }
 
-// TL-15
 #[tokio::test]
 async fn acceptance_wakes_the_readers_of_the_feeds() {
     let mut fixture = Fixture::starting_at(START).await;

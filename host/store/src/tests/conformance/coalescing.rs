@@ -25,7 +25,7 @@ pub(super) async fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkI
     fixture.store.leases().finish(Finish { successor, ..fixture.finish_request(item, done(vec![])) }).await.unwrap()
 }
 
-// COA-1
+/// With `latest_by_source`, one transaction completes an item, supersedes the intermediate ones and claims the latest.
 #[apply(all_engines)]
 #[tokio::test]
 async fn finish_claims_latest_and_supersedes_the_rest() {
@@ -57,7 +57,7 @@ async fn finish_claims_latest_and_supersedes_the_rest() {
     fixture.assert_counters_match().await;
 }
 
-// COA-1
+/// The lease token and the ownership epoch fence a handoff.
 #[apply(all_engines)]
 #[tokio::test]
 async fn lost_lease_cannot_claim_successor() {
@@ -78,7 +78,6 @@ async fn lost_lease_cannot_claim_successor() {
     fixture.assert_counters_match().await;
 }
 
-// COA-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn failed_successor_claim_rolls_back_finish() {
@@ -106,7 +105,6 @@ async fn failed_successor_claim_rolls_back_finish() {
     fixture.assert_counters_match().await;
 }
 
-// COA-1, CLM-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn failure_does_not_supersede() {
@@ -124,7 +122,6 @@ async fn failure_does_not_supersede() {
     assert_eq!(ids(&fixture.claim(10).await), [second]);
 }
 
-// COA-2, CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn non_coalescing_item_is_not_superseded_or_overtaken() {
@@ -145,7 +142,7 @@ async fn non_coalescing_item_is_not_superseded_or_overtaken() {
     fixture.assert_counters_match().await;
 }
 
-// COA-1: routes share source lanes, but their events are not interchangeable.
+/// Routes share source lanes, but their events are not interchangeable.
 #[apply(all_engines)]
 #[tokio::test]
 async fn event_from_other_route_is_not_superseded() {
@@ -162,7 +159,7 @@ async fn event_from_other_route_is_not_superseded() {
     assert_eq!(fixture.drain().await, [other, last]);
 }
 
-// QCL-1, RPL-1: another class needs its own executors, and an explicitly requested replay must run.
+/// Another class needs its own executors, and an explicitly requested replay must run.
 #[apply(all_engines)]
 #[tokio::test]
 async fn replays_and_other_classes_are_not_successors() {
@@ -184,7 +181,8 @@ async fn replays_and_other_classes_are_not_successors() {
     fixture.assert_counters_match().await;
 }
 
-// COA-2
+/// Strict route order checks the preceding WorkItems, not their Events, so coalescing stops at an item of another
+/// source. Source ordering relaxes only that cross-source fence.
 #[apply(all_engines)]
 #[tokio::test]
 async fn strict_order_coalesces_only_up_to_another_source() {
@@ -203,7 +201,6 @@ async fn strict_order_coalesces_only_up_to_another_source() {
     fixture.assert_counters_match().await;
 }
 
-// TEN-10
 #[tokio::test]
 async fn finish_claims_no_successor_during_a_hold() {
     let fixture = start().await;

@@ -99,7 +99,9 @@ impl Cutover {
     }
 }
 
-// OWN-1, OWN-2, OWN-4
+/// A WorkItem's first claim gives a `pending` or `failed` Event the owner `work_item` and the status `skipped`, in the
+/// same transaction. Legacy executors treat that status as terminal, so they lose without knowing the new column.
+/// Retries accept only that pair, and leave the Event's executor fields unchanged.
 #[apply(all_engines)]
 #[tokio::test]
 async fn first_claim_fences_the_event_and_retries_require_the_fence() {
@@ -127,7 +129,8 @@ async fn first_claim_fences_the_event_and_retries_require_the_fence() {
     assert_eq!(test.stats().await, "{Done: 2}, exact 0, cheap 0");
 }
 
-// OWN-3, STA-1, STA-2
+/// An Event with a fresh `processing` lease keeps its owner. The write that takes over a stale lease also clears the
+/// claim fields and sets the `skipped` fence.
 #[apply(all_engines)]
 #[tokio::test]
 async fn legacy_lease_is_taken_over_only_when_stale() {
@@ -145,7 +148,6 @@ async fn legacy_lease_is_taken_over_only_when_stale() {
     assert_eq!(test.count(FENCED).await, 2);
 }
 
-// OWN-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn open_legacy_transaction_delays_only_its_event() {
@@ -161,7 +163,8 @@ async fn open_legacy_transaction_delays_only_its_event() {
     assert_eq!(test.fixture.state(locked).await, WorkState::Done);
 }
 
-// OWN-5, OWN-8, STA-2
+/// If the legacy executor finishes first, the owner remains `event` and the WorkItem never runs. Its outcome is copied
+/// to the attempt-zero WorkItem, and the ordering lane advances in the same transaction.
 #[apply(all_engines)]
 #[tokio::test]
 async fn legacy_outcomes_converge_and_advance_the_lane() {
@@ -188,7 +191,6 @@ async fn legacy_outcomes_converge_and_advance_the_lane() {
     assert_eq!(test.stats().await, "{Done: 4, Dead: 2}, exact 0, cheap 0");
 }
 
-// OWN-5, COA-3, STA-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn projection_fences_superseded_events_and_hands_over_on_convergence() {
@@ -206,7 +208,6 @@ async fn projection_fences_superseded_events_and_hands_over_on_convergence() {
     assert_eq!(test.fixture.drain().await, [latest]);
 }
 
-// COA-1, OWN-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn handoff_and_dead_lettering_take_only_transferable_events() {
@@ -226,7 +227,6 @@ async fn handoff_and_dead_lettering_take_only_transferable_events() {
     test.fixture.assert_counters_match().await;
 }
 
-// OWN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn guarded_worker_runs_events_in_order() {
@@ -253,7 +253,8 @@ async fn guarded_worker_runs_events_in_order() {
     assert_eq!(test.stats().await, "{Processing: 1, Done: 2, Dead: 1}, exact 0, cheap 0");
 }
 
-// OWN-6, OWN-8, COA-2
+/// Every legacy operation includes the durable guard, which is evaluated in the database. A direct WorkItem fences its
+/// Event, even when it is unclaimed.
 #[apply(all_engines)]
 #[tokio::test]
 async fn work_items_fence_every_guarded_operation() {
@@ -279,7 +280,9 @@ async fn work_items_fence_every_guarded_operation() {
     assert_eq!(test.scan(LegacyScan::Peek).await, ["next"]);
 }
 
-// OWN-6, OWN-7, STA-2, RDY-1
+/// Without a generation column, the guard consists of the fence on nonterminal `csp:*` rows and that of direct
+/// WorkItems. Only a missing WorkItem table leaves the legacy predicate unguarded, and statistics are then computed
+/// from Events alone.
 #[apply(all_engines)]
 #[tokio::test]
 async fn guard_and_statistics_follow_the_schema_stage() {
@@ -316,7 +319,8 @@ async fn guard_and_statistics_follow_the_schema_stage() {
     assert_eq!(test.fixture.store.health().check_claims().await.unwrap().unwrap().name, "schema");
 }
 
-// OWN-9
+/// The legacy `scheduler_lease` table works for callers that are not marked as distributed, and distributed claims
+/// ignore it.
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_unmarked_claims_need_the_scheduler_lease() {
@@ -344,7 +348,8 @@ async fn only_unmarked_claims_need_the_scheduler_lease() {
     assert_eq!(claim(&SchedulerLease { fence: first.fence, ..second }).await, 0);
 }
 
-// OWN-10, OWN-11
+/// The last stage of a cutover is refused while legacy work or a scheduler lease remains. Afterwards, the pack no
+/// longer touches the legacy table.
 #[apply(all_engines)]
 #[tokio::test]
 async fn wrong_and_blocked_steps_change_nothing() {
@@ -377,7 +382,6 @@ async fn wrong_and_blocked_steps_change_nothing() {
     assert_eq!(test.fixture.drain().await.len(), 2, "native Events never touch the table");
 }
 
-// OWN-10, RDY-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn backfill_keeps_arrival_order_under_traffic() {
@@ -400,7 +404,6 @@ async fn backfill_keeps_arrival_order_under_traffic() {
     assert_eq!(test.sql.count(in_order).await, 330);
 }
 
-// RET-1, RET-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn events_that_legacy_workers_completed_expire() {
@@ -423,7 +426,6 @@ async fn ticks_are_not_offered_to_legacy_workers() {
     assert_eq!(test.stats().await, "{Ready: 1}, exact 1, cheap 1");
 }
 
-// APP-26
 #[apply(all_engines)]
 #[tokio::test]
 async fn events_of_two_connections_are_ordered_apart_and_keep_their_owners() {

@@ -46,7 +46,6 @@ async fn implied(fixture: &Fixture) -> Option<Choice> {
     accounts.0.into_values().next().unwrap().connection
 }
 
-// APP-24
 #[apply(all_engines)]
 #[tokio::test]
 async fn grant_and_entry_change_together_or_not_at_all() {
@@ -78,7 +77,6 @@ async fn grant_and_entry_change_together_or_not_at_all() {
     assert_eq!(implied(&fixture).await, None);
 }
 
-// APP-30
 #[apply(all_engines)]
 #[tokio::test]
 async fn named_connections_leave_room_for_other_credentials() {
@@ -91,7 +89,6 @@ async fn named_connections_leave_room_for_other_credentials() {
     }
 }
 
-// APP-23
 #[apply(all_engines)]
 #[tokio::test]
 async fn route_secret_ends_with_the_last_connection_that_has_it() {
@@ -111,7 +108,6 @@ async fn route_secret_ends_with_the_last_connection_that_has_it() {
     assert_eq!(changed(&fixture, SECRET_KIND, 0).await.len(), 0);
 }
 
-// APP-29
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_an_applied_change_of_a_connection_is_reported() {

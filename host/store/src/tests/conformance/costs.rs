@@ -43,7 +43,8 @@ const SMALL_BACKLOG: u32 = 1_000;
 const MEDIUM_BACKLOG: u32 = 3_000;
 const LARGE_BACKLOG: u32 = 10_000;
 
-// CLM-9
+/// The cost of a claim does not grow with the backlog, whether that consists of one deep ordering lane, many ordering
+/// lanes, many delayed rows or many finished rows.
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
@@ -72,7 +73,7 @@ async fn fill_class(fixture: &Fixture, queue_class: QueueClass, rows: usize) {
     }
 }
 
-// CLM-9: a burst arrives after the planner has seen an empty queue.
+/// A burst arrives after the planner has seen an empty queue.
 #[apply(servers_but_oceanbase)]
 #[tokio::test]
 async fn operation_cost_does_not_depend_on_statistics() {
@@ -116,7 +117,7 @@ async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
     costs
 }
 
-// RET-5: applies to both selecting and deleting candidates.
+/// Applies to both selecting and deleting candidates.
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn retention_cost_is_independent_of_store_size() {
@@ -131,7 +132,6 @@ async fn compare_retention_costs(rows: u32) {
     }
 }
 
-// STA-1
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cheap_stats_do_not_read_the_backlog() {
@@ -168,7 +168,6 @@ async fn child_is_found_without_reading_other_events() {
     assert!(cost < 500, "{cost}");
 }
 
-// MAT-3
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn key_is_found_in_a_new_database_without_reading_other_events() {
@@ -213,7 +212,6 @@ mod extended {
         ($($test:tt)*) => { forebay_testkit::on_backends! { [on_sqlite Sqlite, on_mariadb MariaDb] $($test)* } };
     }
 
-    // CLM-9, RET-5
     #[apply(sqlite_and_mariadb)]
     #[tokio::test]
     async fn costs_are_the_same_with_a_huge_backlog() {
@@ -221,7 +219,6 @@ mod extended {
         compare_retention_costs(50_000).await;
     }
 
-    // CLM-9, RET-5
     #[apply(all_but_oceanbase)]
     #[tokio::test]
     async fn costs_are_the_same_with_a_large_backlog() {
@@ -229,7 +226,6 @@ mod extended {
         compare_retention_costs(LARGE_BACKLOG).await;
     }
 
-    // CLM-9, QCL-1
     #[apply(all_but_oceanbase)]
     #[tokio::test]
     async fn claim_cost_ignores_large_backlog_of_other_classes() {
@@ -240,7 +236,6 @@ mod extended {
 mod slow {
     use super::*;
 
-    // CLM-9, QCL-1
     #[apply(all_but_oceanbase)]
     #[tokio::test]
     async fn claim_cost_ignores_backlog_of_other_classes() {

@@ -25,7 +25,7 @@ async fn add_uncovered_events(fixture: &Fixture, rows: usize) -> Vec<EventId> {
     ids
 }
 
-// RDY-3
+/// Events without a WorkItem are a coverage gap, which `forebay migrate` repairs.
 #[apply(all_engines)]
 #[tokio::test]
 async fn gap_reports_count_and_oldest_events() {
@@ -41,7 +41,6 @@ async fn gap_reports_count_and_oldest_events() {
     assert!(finding.to_string().ends_with(", ..: run `forebay migrate` to create the missing runs"), "{finding}");
 }
 
-// RDY-3, MAT-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn repair_creates_only_missing_work_items() {
@@ -70,7 +69,7 @@ async fn repair_creates_only_missing_work_items() {
     );
 }
 
-// RDY-3, COA-1, COA-3: the rules come from the generation that admitted the Event.
+/// The rules come from the generation that admitted the Event.
 #[apply(all_engines)]
 #[tokio::test]
 async fn repair_applies_route_rules() {
@@ -107,7 +106,6 @@ async fn repair_applies_route_rules() {
     fixture.assert_counters_match().await;
 }
 
-// RDY-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn repair_skips_events_of_missing_generation() {

@@ -28,7 +28,6 @@ async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<S
     fixture.store.destinations().gates().await.unwrap().into_iter().map(to_tuple).collect()
 }
 
-// LAN-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn gate_persists_until_opened() {
@@ -78,7 +77,6 @@ async fn gate_persists_until_opened() {
     assert!(changes.has_changed().unwrap());
 }
 
-// LAN-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn redrive_bumps_generation_and_keeps_idempotency_key() {
@@ -103,7 +101,6 @@ async fn redrive_bumps_generation_and_keeps_idempotency_key() {
     assert_eq!(admit(&fixture, lease, id, 2).await, Admission::Admitted { attempt: 1 });
 }
 
-// TL-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn expired_dead_message_is_not_redriven() {
@@ -121,7 +118,6 @@ async fn expired_dead_message_is_not_redriven() {
     );
 }
 
-// TL-6, LAN-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn resolving_uncertain_message_keeps_its_position() {
@@ -146,7 +142,6 @@ async fn resolving_uncertain_message_keeps_its_position() {
     }
 }
 
-// LAN-3
 #[tokio::test]
 async fn opening_a_gate_opens_no_other_destination() {
     let fixture = start().await;

@@ -20,7 +20,6 @@ async fn row(fixture: &Fixture, name: &str) -> Option<DestinationRow> {
     fixture.store.destinations().list(None).await.unwrap().into_iter().find(|row| row.name.as_str() == name)
 }
 
-// LAN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn destination_versions_are_checked_and_never_reused() {
@@ -54,7 +53,6 @@ async fn destination_versions_are_checked_and_never_reused() {
     assert_eq!(fixture.store.resources().since(0).await.unwrap().version, 7);
 }
 
-// LAN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn destination_count_is_limited() {
@@ -76,7 +74,6 @@ async fn destination_count_is_limited() {
     assert_eq!(fixture.store.destinations().list(None).await.unwrap().len(), API_DESTINATIONS_MAX);
 }
 
-// LAN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn pending_count_excludes_terminal_messages() {
@@ -91,7 +88,7 @@ async fn pending_count_excludes_terminal_messages() {
     assert_eq!(pending("none").await, PendingMessages { messages: 0, has_more: false });
 }
 
-// CRD-8, TEN-9
+/// Hosts follow changes to credentials, bindings and settings without rereading unchanged documents.
 #[apply(all_engines)]
 #[tokio::test]
 async fn resource_deltas_contain_only_changes() {
@@ -119,7 +116,6 @@ async fn resource_deltas_contain_only_changes() {
     assert_eq!(since(4).await, (100_001, "c".into(), None), "so does one that is behind the log");
 }
 
-// ACC-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn purge_takes_dependent_resources_along() {
@@ -135,7 +131,6 @@ async fn purge_takes_dependent_resources_along() {
     assert_eq!((delta.changed.iter().map(|resource| resource.id).collect(), delta.purged.len()), (vec![3, 4], 2));
 }
 
-// APP-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn unique_key_has_one_holder_until_it_is_released() {
@@ -158,7 +153,6 @@ async fn unique_key_has_one_holder_until_it_is_released() {
     assert!(is_applied(other, ResourceOp::Purge).await && is_applied("c", claim("k")).await);
 }
 
-// CRD-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn rate_reservations_queue_per_bucket() {

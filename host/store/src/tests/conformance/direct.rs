@@ -151,7 +151,6 @@ fn continuation_of(finish: &mut Finish) -> &mut Continuation {
     continuation
 }
 
-// STP-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn sequential_step_takes_one_transaction() {
@@ -181,7 +180,6 @@ async fn sequential_step_takes_one_transaction() {
     assert_eq!((detail.state, detail.attempt, fixture.claim(8).await.len()), (WorkState::Done, 1, 1));
 }
 
-// APP-30
 #[apply(all_engines)]
 #[tokio::test]
 async fn step_keeps_its_connection_when_it_becomes_a_message() {
@@ -239,7 +237,6 @@ async fn direct_attempts_are_pending_for_their_destination() {
 /// No timer, one whose wake-up can stay from one step to the next, and one whose wake-up moves at each.
 const TIMERS: [Option<Duration>; 4] = [None, Some(LEASE), Some(LEASE), Some(Duration::from_secs(1))];
 
-// SLP-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn timer_that_does_not_fire_adds_no_statement() {
@@ -256,7 +253,6 @@ async fn timer_that_does_not_fire_adds_no_statement() {
     assert_eq!(counts, [counts[0]; TIMERS.len()]);
 }
 
-// STP-10, SLP-2
 #[tokio::test]
 async fn sequential_step_writes_three_rows() {
     /// The tenant's usage and the store's witness are written once for a whole group of commits.
@@ -278,7 +274,6 @@ async fn sequential_step_writes_three_rows() {
     }
 }
 
-// STP-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn step_that_cannot_be_admitted_is_queued() {
@@ -304,7 +299,6 @@ async fn step_that_cannot_be_admitted_is_queued() {
     fixture.assert_counters_match().await;
 }
 
-// STP-4, STP-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn continuation_applies_only_with_all_of_its_outcomes() {
@@ -338,7 +332,6 @@ async fn continuation_applies_only_with_all_of_its_outcomes() {
     fixture.assert_counters_match().await;
 }
 
-// STP-11
 #[apply(all_engines)]
 #[tokio::test]
 async fn overtaken_continuation_changes_nothing() {
@@ -385,7 +378,6 @@ async fn overtaken_continuation_changes_nothing() {
     assert_eq!(run.in_flight(&fixture).await, [6]);
 }
 
-// STP-3, STP-12
 #[apply(all_engines)]
 #[tokio::test]
 async fn outcome_that_a_run_has_not_seen_keeps_it_ready() {
@@ -409,7 +401,6 @@ async fn outcome_that_a_run_has_not_seen_keeps_it_ready() {
     fixture.assert_counters_match().await;
 }
 
-// STP-12
 #[apply(all_engines)]
 #[tokio::test]
 async fn position_is_never_stored_without_its_outcome() {
@@ -421,7 +412,8 @@ async fn position_is_never_stored_without_its_outcome() {
     assert_eq!(run.positions(&fixture).await, [None, None]);
 }
 
-// STP-1, STP-5, STP-10
+/// There is no second delivery path: the step's own row records its first attempt, and the step becomes a message on
+/// the timeline if it has to wait or is retried.
 #[apply(all_engines)]
 #[tokio::test]
 async fn step_becomes_a_message_unless_its_attempt_completes_it() {
@@ -464,7 +456,6 @@ async fn step_becomes_a_message_unless_its_attempt_completes_it() {
     fixture.assert_counters_match().await;
 }
 
-// STP-1, STP-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn retry_sends_what_the_direct_attempt_has_sent() {
@@ -482,7 +473,8 @@ async fn retry_sends_what_the_direct_attempt_has_sent() {
     assert_eq!(fixture.store.messages().entries(&run.steps).await.unwrap()[0].expire_at, expire_at);
 }
 
-// STP-3, STP-10
+/// One transaction records a step's outcome, adds the response (status, headers and bounded body) to the journal and
+/// either makes the WorkItem ready or continues it.
 #[apply(all_engines)]
 #[tokio::test]
 async fn continuation_records_the_responses_to_direct_and_queued_steps() {
@@ -501,7 +493,6 @@ async fn continuation_records_the_responses_to_direct_and_queued_steps() {
     fixture.assert_counters_match().await;
 }
 
-// SLP-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn direct_attempt_counts_as_sent_only_after_the_wait_for_its_lane() {
@@ -514,7 +505,6 @@ async fn direct_attempt_counts_as_sent_only_after_the_wait_for_its_lane() {
     assert_eq!(fixture.store.journals().sent_at(run.item.id, &[0]).await.unwrap(), fixture.now());
 }
 
-// STP-15, SLP-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn aborted_direct_attempt_ends_with_its_outcome() {
@@ -543,7 +533,6 @@ async fn aborted_direct_attempt_ends_with_its_outcome() {
     assert_settled(&fixture).await;
 }
 
-// STP-8, CAN-2, RET-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn attempt_outlasts_a_run_that_is_cancelled_by_force() {
@@ -564,7 +553,6 @@ async fn attempt_outlasts_a_run_that_is_cancelled_by_force() {
     assert_eq!(run.positions(&fixture).await, []);
 }
 
-// TEN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn erasure_ends_a_resident_run() {
@@ -583,7 +571,6 @@ async fn erasure_ends_a_resident_run() {
     fixture.assert_counters_match().await;
 }
 
-// TL-7, STP-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn former_owner_records_its_responses_even_if_a_recovery_has_held_them() {
@@ -603,7 +590,6 @@ async fn former_owner_records_its_responses_even_if_a_recovery_has_held_them() {
     fixture.assert_counters_match().await;
 }
 
-// TL-7, STP-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn unconfirmed_admission_is_found_after_the_next_owner_has_inherited_it() {

@@ -187,7 +187,8 @@ async fn erase(fixture: &Fixture) -> bool {
     erased == [tenant()]
 }
 
-// TEN-6, BLB-5
+/// Erasure removes a deleted tenant from every table and shard index, and removes nothing of any other tenant. It works
+/// in pages, reports progress, and can be resumed by any host.
 #[apply(all_engines)]
 #[tokio::test]
 async fn erasure_covers_every_table_and_resumes_after_a_restart() {
@@ -229,7 +230,6 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     assert!(RawConnection::open(&fixture).await.count("SELECT max(ordinal) FROM event").await > newest);
 }
 
-// TEN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn wind_down_does_not_outlast_an_erased_run() {
@@ -244,7 +244,6 @@ async fn wind_down_does_not_outlast_an_erased_run() {
     assert_settled(&fixture).await;
 }
 
-// TEN-6, TEN-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn small_tenants_share_the_transactions_of_their_erasure() {
@@ -277,7 +276,6 @@ async fn small_tenants_share_the_transactions_of_their_erasure() {
     assert_eq!(row_counts(&fixture).await, before);
 }
 
-// TEN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn small_tenant_does_not_wait_for_large_ones() {
@@ -302,7 +300,8 @@ async fn small_tenant_does_not_wait_for_large_ones() {
     assert_eq!(store.retention().erase(&names[..1], &fixture.env).await.unwrap(), names[..1]);
 }
 
-// TEN-5
+/// Once a tenant's deletion has committed, the store refuses new input for the tenant, even from a host that has not
+/// noticed.
 #[apply(all_engines)]
 #[tokio::test]
 async fn deleted_tenant_refuses_hosts_that_have_not_noticed() {
@@ -319,7 +318,6 @@ async fn deleted_tenant_refuses_hosts_that_have_not_noticed() {
     assert!(matches!(sent, Err(StoreError::Rejected(_))), "{sent:?}");
 }
 
-// TEN-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn unused_rate_buckets_are_deleted() {
@@ -330,7 +328,6 @@ async fn unused_rate_buckets_are_deleted() {
     }
 }
 
-// TEN-6, NTF-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn backoff_and_service_window_of_a_notifier_are_stored_until_its_tenant_is_deleted() {

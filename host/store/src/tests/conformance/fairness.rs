@@ -26,7 +26,6 @@ fn count(items: &[ClaimedWorkItem], tenant: &str) -> usize {
     items.iter().filter(|item| item.tenant.as_str() == tenant).count()
 }
 
-// CLM-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn quiet_tenant_is_in_next_claim_despite_backlog() {
@@ -41,7 +40,7 @@ async fn quiet_tenant_is_in_next_claim_despite_backlog() {
     }
 }
 
-// CLM-10: Using more queue classes does not increase a share.
+/// Using more queue classes does not increase a share.
 #[apply(all_engines)]
 #[tokio::test]
 async fn shares_follow_weights_at_any_claim_size() {
@@ -61,7 +60,6 @@ async fn shares_follow_weights_at_any_claim_size() {
     }
 }
 
-// CLM-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn time_used_without_competition_is_not_held_against_a_tenant() {
@@ -74,7 +72,6 @@ async fn time_used_without_competition_is_not_held_against_a_tenant() {
     assert_eq!(count(&claim(&fixture, &shares, 8).await, "a"), 4);
 }
 
-// CLM-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn search_for_tenants_continues_across_claims() {
@@ -87,7 +84,7 @@ async fn search_for_tenants_continues_across_claims() {
     assert_eq!(served.len(), 20);
 }
 
-// CLM-10, CLM-3, QCL-1, QCL-2, QCL-4: Each claimer's state is constantly outdated by the other.
+/// Each claimer's state is constantly outdated by the other.
 #[apply(all_engines)]
 #[tokio::test]
 async fn random_claims_are_full_and_ordered_within_each_tenant() {
@@ -129,7 +126,6 @@ async fn add_tenants(fixture: &Fixture, tenants: u32, rows: u32) {
     raw.close().await;
 }
 
-// CLM-9, CLM-10
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn claim_cost_is_independent_of_tenants_and_their_backlogs() {
@@ -152,7 +148,6 @@ async fn compare_claim_costs(many_tenants: u32, many_rows: u32) {
 mod extended {
     use super::*;
 
-    // CLM-9, CLM-10
     #[apply(all_but_oceanbase)]
     #[tokio::test]
     async fn claim_cost_is_the_same_with_ten_thousand_tenants() {

@@ -10,7 +10,7 @@ use crate::queue::contention::{Attempt, Attempted};
 use crate::queue::finalize;
 use crate::testing::GENERATION;
 
-// CHD-1
+/// A child starts exactly once, in the transaction that stores its step.
 #[apply(all_engines)]
 #[tokio::test]
 async fn child_starts_once_with_its_step() {
@@ -38,7 +38,7 @@ async fn child_starts_once_with_its_step() {
     assert_settled(&fixture).await;
 }
 
-// CHD-1
+/// A parent that waits for the child receives its result or failure in the transaction that ends the child.
 #[apply(all_engines)]
 #[tokio::test]
 async fn parent_learns_of_every_ending() {
@@ -69,7 +69,6 @@ async fn parent_learns_of_every_ending() {
     assert_settled(&fixture).await;
 }
 
-// CHD-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn children_outlast_a_parent_that_stops_waiting() {
@@ -84,7 +83,6 @@ async fn children_outlast_a_parent_that_stops_waiting() {
     assert_settled(&fixture).await;
 }
 
-// CHD-1, STP-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn replayed_parent_continues_with_its_children() {
@@ -113,7 +111,7 @@ async fn replayed_parent_continues_with_its_children() {
     assert_settled(&fixture).await;
 }
 
-// CHD-1, RET-6
+/// A child's first and last executions are kept as long as a parent that can still be replayed.
 #[apply(all_engines)]
 #[tokio::test]
 async fn old_failed_parent_does_not_start_its_child_again() {
@@ -131,7 +129,7 @@ async fn old_failed_parent_does_not_start_its_child_again() {
     assert_eq!(fixture.drain().await, [replay], "no child was started twice");
 }
 
-// CHD-2
+/// The error for each limit names its key.
 #[apply(all_engines)]
 #[tokio::test]
 async fn family_is_limited_in_depth_and_size() {
@@ -152,7 +150,6 @@ async fn family_is_limited_in_depth_and_size() {
     assert_settled(&fixture).await;
 }
 
-// CHD-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn child_that_could_never_start_is_refused() {
@@ -166,7 +163,6 @@ async fn child_that_could_never_start_is_refused() {
     assert_settled(&fixture).await;
 }
 
-// CHD-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn busy_parent_defers_only_its_own_children() {
@@ -189,7 +185,6 @@ async fn busy_parent_defers_only_its_own_children() {
     finish.await;
 }
 
-// CHD-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn children_end_on_several_hosts_while_their_parents_run() {
@@ -211,7 +206,6 @@ async fn children_end_on_several_hosts_while_their_parents_run() {
     assert_settled(&fixture).await;
 }
 
-// RPL-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_does_not_start_over_after_a_write_unless_allowed() {
@@ -247,7 +241,6 @@ async fn replay_does_not_start_over_after_a_write_unless_allowed() {
     assert_settled(&fixture).await;
 }
 
-// RPL-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn consumed_signal_guards_every_later_replay() {
@@ -266,7 +259,6 @@ async fn consumed_signal_guards_every_later_replay() {
     }
 }
 
-// RPL-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn permission_to_repeat_writes_extends_to_replayed_children() {
@@ -284,7 +276,7 @@ async fn permission_to_repeat_writes_extends_to_replayed_children() {
     assert_eq!(fixture.store.journals().head(replay).await.unwrap().last_write, None);
 }
 
-// STP-7, RPL-6, GST-5
+/// `--from-step` ends the reused steps earlier, and `--from-start` discards them.
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_from_a_step_keeps_the_earlier_ones_and_their_clock() {

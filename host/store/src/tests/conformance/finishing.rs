@@ -4,7 +4,6 @@
 
 use super::*;
 
-// CLM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn finish_applies_once_and_requires_lease() {
@@ -27,7 +26,6 @@ async fn finish_applies_once_and_requires_lease() {
     assert_eq!(fixture.store.queries().stats().await.unwrap().messages[&MessageState::Scheduled], 0);
 }
 
-// CLM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn expired_lease_can_finish_until_reclaimed() {
@@ -39,7 +37,6 @@ async fn expired_lease_can_finish_until_reclaimed() {
     assert_eq!(fixture.state(id).await, WorkState::Done);
 }
 
-// CLM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn stale_finish_does_not_affect_owner_in_same_group() {
@@ -53,7 +50,6 @@ async fn stale_finish_does_not_affect_owner_in_same_group() {
     assert_eq!(outcomes, [FinishOutcome::NotRecorded, FinishOutcome::Applied, FinishOutcome::NotRecorded]);
 }
 
-// CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn lane_advances_one_head_at_a_time() {
@@ -76,7 +72,6 @@ async fn lane_advances_one_head_at_a_time() {
     assert_eq!(fixture.state(next).await, WorkState::Ready);
 }
 
-// CLM-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_failures_consume_retry_budget() {
@@ -105,7 +100,6 @@ async fn only_failures_consume_retry_budget() {
     assert_eq!((dead.state, dead.failures, dead.finished_at), (WorkState::Dead, 2, Some(fixture.now())));
 }
 
-// CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn retrying_head_blocks_lane_unless_it_leaves() {
@@ -134,7 +128,6 @@ async fn retrying_head_blocks_lane_unless_it_leaves() {
     }
 }
 
-// CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn dead_head_blocks_lane_until_skipped() {
@@ -153,7 +146,6 @@ async fn dead_head_blocks_lane_until_skipped() {
     assert_eq!(ids(&fixture.claim(10).await), [next]);
 }
 
-// CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn dismissed_head_unblocks_its_lane_unless_it_was_replayed() {
@@ -175,7 +167,6 @@ async fn dismissed_head_unblocks_its_lane_unless_it_was_replayed() {
     assert!(!fixture.store.work().dismiss_dead(next).await.unwrap(), "its replay goes on");
 }
 
-// CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn dead_head_leaving_unblocks_lane() {
@@ -187,7 +178,7 @@ async fn dead_head_leaving_unblocks_lane() {
     assert_eq!(ids(&fixture.claim(10).await), [next]);
 }
 
-// GST-5: a repeated execution emits the same message IDs.
+/// A repeated execution emits the same message IDs.
 #[apply(all_engines)]
 #[tokio::test]
 async fn duplicate_messages_are_stored_once() {
@@ -204,7 +195,6 @@ async fn duplicate_messages_are_stored_once() {
     assert_eq!((&payload.headers, &payload.body), (&message.headers, &message.body));
 }
 
-// CLM-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn renewal_returns_rows_still_owned() {

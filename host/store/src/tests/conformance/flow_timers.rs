@@ -31,7 +31,6 @@ async fn wake_after(fixture: &Fixture, delay: Duration) -> Option<Duration> {
     fixture.store.journals().wake_runs(fixture.now()).await.unwrap()
 }
 
-// SLP-2
 #[tokio::test]
 async fn timer_that_ends_before_the_next_poll_wakes_the_poller() {
     let fixture = Fixture::new().await;
@@ -40,7 +39,6 @@ async fn timer_that_ends_before_the_next_poll_wakes_the_poller() {
     poller.finish();
 }
 
-// SLP-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn timer_fires_only_once_the_request_has_been_in_flight_for_its_length() {
@@ -70,7 +68,6 @@ async fn timer_fires_only_once_the_request_has_been_in_flight_for_its_length() {
     fixture.assert_counters_match().await;
 }
 
-// SLP-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
@@ -101,7 +98,6 @@ async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
     assert_eq!(fixture.into_reopened().await.store.journals().sent_at(id, &[0]).await.unwrap(), NOT_IN_FLIGHT);
 }
 
-// SLP-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn timer_waits_for_a_response_that_the_database_has_failed_to_record() {
@@ -133,7 +129,6 @@ async fn timer_waits_for_a_response_that_the_database_has_failed_to_record() {
     }
 }
 
-// SLP-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_runs_that_still_wait_are_made_ready() {
@@ -155,7 +150,6 @@ async fn only_runs_that_still_wait_are_made_ready() {
     fixture.assert_counters_match().await;
 }
 
-// SLP-2
 #[apply(server_engines)]
 #[tokio::test]
 async fn runs_are_woken_on_the_clock_of_the_database() {
@@ -169,7 +163,6 @@ async fn runs_are_woken_on_the_clock_of_the_database() {
     assert_eq!(fixture.state(later).await, WorkState::Waiting);
 }
 
-// SLP-2, TL-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn older_request_counts_as_sent_while_its_host_is_seen_alive() {

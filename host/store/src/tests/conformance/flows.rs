@@ -152,7 +152,7 @@ pub(super) async fn purge_everything(fixture: &Fixture) {
     fixture.assert_counters_match().await;
 }
 
-// STP-2, STP-3, STP-4, STP-5
+/// A suspended WorkItem has no lease, stays at the head of its ordering lanes and consumes no failure budget.
 #[apply(all_engines)]
 #[tokio::test]
 async fn flow_resumes_when_any_step_ends() {
@@ -190,7 +190,6 @@ async fn flow_resumes_when_any_step_ends() {
     fixture.assert_counters_match().await;
 }
 
-// STP-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn joined_steps_may_end_on_different_hosts() {
@@ -208,7 +207,6 @@ async fn joined_steps_may_end_on_different_hosts() {
     fixture.assert_counters_match().await;
 }
 
-// STP-7, STP-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn drained_flow_keeps_its_journal_for_a_replay() {
@@ -232,7 +230,6 @@ async fn drained_flow_keeps_its_journal_for_a_replay() {
     fixture.assert_counters_match().await;
 }
 
-// STP-8, RET-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn journal_is_retained_as_long_as_its_work_item() {
@@ -251,7 +248,7 @@ async fn journal_is_retained_as_long_as_its_work_item() {
     assert_eq!(fixture.store.journals().head(item.id).await.unwrap(), JournalHead::default());
 }
 
-// STT-1, STT-3
+/// The state of a source is committed with the WorkItem's completion.
 #[apply(all_engines)]
 #[tokio::test]
 async fn state_is_fenced_and_expires() {
@@ -284,7 +281,8 @@ async fn state_is_fenced_and_expires() {
     assert_eq!(store.records().get(&source(), START).await.unwrap(), None);
 }
 
-// TMR-1, TMR-2
+/// If the flow that cancels or replaces a timer commits first, the timer does not run, even if the timeline has already
+/// handed it to the queue.
 #[apply(all_engines)]
 #[tokio::test]
 async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
@@ -316,7 +314,6 @@ async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
     fixture.assert_counters_match().await;
 }
 
-// TMR-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn actions_handed_off_together_join_their_lane_in_due_order() {
@@ -341,7 +338,6 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
     }
 }
 
-// TMR-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn last_tick_is_recorded() {
@@ -354,7 +350,6 @@ async fn last_tick_is_recorded() {
     }
 }
 
-// APP-30
 #[apply(all_engines)]
 #[tokio::test]
 async fn cursors_and_overrides_are_erased_with_their_connection() {
@@ -384,7 +379,6 @@ async fn cursors_and_overrides_are_erased_with_their_connection() {
     assert!(fixture.store.resources().since(0).await.unwrap().changed.iter().all(|resource| resource.key != key));
 }
 
-// LAN-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn feed_says_which_steps_are_reads() {

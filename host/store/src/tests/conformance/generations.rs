@@ -12,7 +12,6 @@ use super::*;
 const FIRST: GenerationNumber = GenerationNumber(1);
 const SECOND: GenerationNumber = GenerationNumber(2);
 
-// DST-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn statements_and_approvals_belong_to_one_generation() {
@@ -32,7 +31,6 @@ async fn statements_and_approvals_belong_to_one_generation() {
     assert_eq!(packs().active_statements().await.unwrap(), [(pack(), approved)]);
 }
 
-// GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn chunked_component_round_trips() {
@@ -46,7 +44,6 @@ async fn chunked_component_round_trips() {
     }
 }
 
-// GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn installed_generation_is_staged_until_activated() {
@@ -64,7 +61,6 @@ async fn installed_generation_is_staged_until_activated() {
     assert_eq!(fixture.stages().await, [(2, "active", 0), (1, "retired", 0)]);
 }
 
-// GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn activation_checks_target_and_expected_generation() {
@@ -86,7 +82,8 @@ async fn activation_checks_target_and_expected_generation() {
     assert_eq!(fixture.activate(FIRST).await, ActivateOutcome::Activated { previous: None });
 }
 
-// MAT-2
+/// A webhook that races with an activation belongs to exactly one generation, although it locks neither the tenant nor
+/// the pack.
 #[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_activations_lose_no_webhooks() {
@@ -107,7 +104,6 @@ async fn concurrent_activations_lose_no_webhooks() {
     fixture.assert_counters_match().await;
 }
 
-// GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn drain_moves_waiting_work_in_order() {
@@ -138,7 +134,6 @@ async fn drain_moves_waiting_work_in_order() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-5, GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn drain_moves_and_fences_expired_leases() {
@@ -156,7 +151,6 @@ async fn drain_moves_and_fences_expired_leases() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-8, GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn dead_letter_drain_unblocks_both_lanes() {
@@ -173,7 +167,6 @@ async fn dead_letter_drain_unblocks_both_lanes() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-8, GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
@@ -205,7 +198,6 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
     fixture.assert_counters_match().await;
 }
 
-// GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn orphaned_chunks_are_removed_after_grace_period() {
@@ -225,7 +217,6 @@ async fn orphaned_chunks_are_removed_after_grace_period() {
     assert_eq!(GenerationStage::new(first.active, true, 0), GenerationStage::Active);
 }
 
-// CLM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn drain_treats_lease_deadline_as_inclusive() {
@@ -240,7 +231,7 @@ async fn drain_treats_lease_deadline_as_inclusive() {
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::NotRecorded);
 }
 
-// GST-6, STA-1: serving, draining and recounting rely on the rows, not the counters.
+/// Serving, draining and recounting rely on the rows, not the counters.
 #[apply(all_engines)]
 #[tokio::test]
 async fn counter_drift_does_not_block_work() {
@@ -267,7 +258,6 @@ async fn counter_drift_does_not_block_work() {
     raw.close().await;
 }
 
-// STA-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn counters_of_inactive_generations_are_folded() {

@@ -2,7 +2,6 @@
 
 use super::*;
 
-// TL-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn hosts_are_live_until_they_leave_or_time_out() {
@@ -27,7 +26,6 @@ async fn hosts_are_live_until_they_leave_or_time_out() {
     assert_eq!(store.list_host(second, LEASE, later).await.unwrap().live, [second, third]);
 }
 
-// TL-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn withdrawal_is_reported_until_it_expires() {
@@ -47,7 +45,8 @@ async fn withdrawal_is_reported_until_it_expires() {
     assert_eq!(store.shards().withdrawals().await.unwrap(), []);
 }
 
-// TL-7, TL-16
+/// When the database returns from an outage, each host has the length of a lease to write its heartbeat before its
+/// attempts are recovered.
 #[apply(all_engines)]
 #[tokio::test]
 async fn epoch_is_live_until_its_host_is_silent_while_another_is_not() {

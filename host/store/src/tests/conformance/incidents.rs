@@ -35,7 +35,7 @@ async fn report(fixture: &Fixture, pending: PendingIncidents) -> bool {
     is_reported
 }
 
-// OBS-7
+/// Each message that a failure leaves dead is counted in exactly one operational event.
 #[apply(all_engines)]
 #[tokio::test]
 async fn each_failure_is_reported_once() {
@@ -55,7 +55,6 @@ async fn each_failure_is_reported_once() {
     pending(&fixture, &[]).await;
 }
 
-// OBS-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn lasting_condition_is_repeated_after_a_pause() {

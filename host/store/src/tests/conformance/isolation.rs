@@ -142,7 +142,6 @@ async fn destinations_are_listed_only_for_their_owner() {
     }
 }
 
-// REC-2
 #[tokio::test]
 async fn feed_has_only_the_changes_and_accepts_only_the_cursors_of_its_owner() {
     let (fixture, owners) = start_with_owners().await;
@@ -163,7 +162,6 @@ async fn feed_has_only_the_changes_and_accepts_only_the_cursors_of_its_owner() {
     }
 }
 
-// ERA-1
 #[tokio::test]
 async fn erasure_selects_no_run_of_another_tenant() {
     let (fixture, [own, other, _]) = start_with_owners().await;
@@ -187,7 +185,6 @@ async fn erasure_selects_no_run_of_another_tenant() {
     }
 }
 
-// TEN-10
 #[tokio::test]
 async fn release_neither_frees_nor_forgets_the_held_runs_of_others() {
     let (fixture, owners) = start_with_owners().await;
@@ -204,7 +201,6 @@ async fn release_neither_frees_nor_forgets_the_held_runs_of_others() {
     }
 }
 
-// RET-9
 #[tokio::test]
 async fn removal_of_a_pack_spares_the_generations_records_and_ticks_of_others() {
     let (fixture, [kept, _, removed]) = start_with_owners().await;
@@ -228,7 +224,6 @@ async fn removal_of_a_pack_spares_the_generations_records_and_ticks_of_others() 
     }
 }
 
-// TMR-3
 #[tokio::test]
 async fn blocked_tick_holds_back_only_its_own_schedule() {
     let (fixture, owners) = start_with_owners().await;
@@ -241,7 +236,6 @@ async fn blocked_tick_holds_back_only_its_own_schedule() {
     }
 }
 
-// PRS-2
 #[tokio::test]
 async fn budget_is_shared_by_tenants_but_not_by_packs() {
     let (fixture, owners) = start_with_owners().await;

@@ -1,4 +1,4 @@
-//! Keys are compared and sorted as bytes, whatever the server's collations do (SQL-8).
+//! Keys are compared and sorted as bytes, whatever the server's collations do.
 
 use forebay_core::model::connection::StorageScope;
 use forebay_core::model::flow::FlowChanges;
@@ -15,7 +15,8 @@ fn first_page<Id>() -> PageRequest<Id> {
     PageRequest { after: None, limit: 100 }
 }
 
-// SQL-8
+/// Trailing spaces and control characters are significant in unique keys, the keys of ordering lanes, searches and
+/// listings.
 #[apply(all_engines)]
 #[tokio::test]
 async fn keys_are_compared_and_sorted_as_bytes() {

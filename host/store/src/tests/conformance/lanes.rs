@@ -4,7 +4,6 @@
 
 use super::*;
 
-// CLM-3, COA-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn route_lane_serializes_across_sources() {
@@ -24,7 +23,7 @@ async fn route_lane_serializes_across_sources() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-3: route lanes are per route, while source lanes are shared between routes.
+/// Route lanes are per route, while source lanes are shared between routes.
 #[apply(all_engines)]
 #[tokio::test]
 async fn item_is_blocked_until_head_of_both_lanes() {
@@ -48,7 +47,7 @@ async fn item_is_blocked_until_head_of_both_lanes() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-3: both lanes become free in one transaction.
+/// Both lanes become free in one transaction.
 #[apply(all_engines)]
 #[tokio::test]
 async fn both_heads_can_finish_concurrently() {
@@ -69,7 +68,6 @@ async fn both_heads_can_finish_concurrently() {
     assert_eq!(ids(&fixture.claim(10).await), [both]);
 }
 
-// CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn failed_head_blocks_both_lanes_or_neither() {
@@ -100,7 +98,6 @@ async fn failed_head_blocks_both_lanes_or_neither() {
     }
 }
 
-// CLM-8, RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_dead_head_takes_its_place_in_both_lanes() {
@@ -118,7 +115,6 @@ async fn replay_of_dead_head_takes_its_place_in_both_lanes() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn reclaimed_or_released_item_stays_head() {
@@ -135,7 +131,6 @@ async fn reclaimed_or_released_item_stays_head() {
     assert_eq!(fixture.drain().await, [head, next]);
 }
 
-// MAT-5, CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn route_lane_preserves_payload_order() {

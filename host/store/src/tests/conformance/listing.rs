@@ -88,7 +88,6 @@ async fn events_filter_by_tenant_pack_route_and_status() {
     }
 }
 
-// CLM-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn event_with_many_dead_actions_is_listed_once() {
@@ -126,7 +125,6 @@ async fn event_with_many_dead_actions_is_listed_once() {
     }
 }
 
-// RPL-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn events_filter_by_time_type_key_and_failure() {
@@ -164,7 +162,6 @@ async fn events_filter_by_time_type_key_and_failure() {
     assert_eq!(Vec::from_iter(page.items.iter().map(|event| event.id)), events[..1], "a cursor outlives its row");
 }
 
-// RPL-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn messages_filter_by_time_type_key_and_failure() {

@@ -44,7 +44,6 @@ async fn mark_dead(fixture: &Fixture) {
     fixture.store.work().drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
 }
 
-// STP-13
 #[apply(all_engines)]
 #[tokio::test]
 async fn journal_is_read_in_pages_without_large_outcomes() {
@@ -62,7 +61,6 @@ async fn journal_is_read_in_pages_without_large_outcomes() {
     assert_eq!(fixture.store.journals().steps(id, 101..102).await.unwrap(), steps[101..102]);
 }
 
-// STP-13
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cost_of_a_step_does_not_depend_on_the_journal() {
@@ -87,7 +85,6 @@ async fn cost_of_a_step_does_not_depend_on_the_journal() {
     assert!(costs[0].iter().zip(costs[1]).all(|(short, long)| long <= short + short / 20 + 8), "{costs:?}");
 }
 
-// STP-8, STP-13
 #[apply(all_engines)]
 #[tokio::test]
 async fn drain_cancels_a_large_join_in_pages() {
@@ -105,7 +102,6 @@ async fn drain_cancels_a_large_join_in_pages() {
     fixture.assert_counters_match().await;
 }
 
-// STP-8, STP-13, RET-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn long_journals_are_copied_and_deleted_in_pages() {
@@ -141,7 +137,6 @@ async fn long_journals_are_copied_and_deleted_in_pages() {
     assert_eq!(left, 0);
 }
 
-// STP-6, STP-7, RET-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn large_request_is_copied_and_deleted_with_its_step() {
@@ -179,7 +174,6 @@ async fn large_request_is_copied_and_deleted_with_its_step() {
     assert_eq!(raw.count(parts).await, 0);
 }
 
-// STP-13
 #[apply(all_engines)]
 #[tokio::test]
 async fn wide_join_reads_only_the_steps_that_have_changed() {
@@ -192,7 +186,6 @@ async fn wide_join_reads_only_the_steps_that_have_changed() {
     assert_eq!([changed(epoch - 1).await, changed(epoch).await], [Some(vec![300, 500]), Some(vec![500])]);
 }
 
-// RUN-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn log_keeps_its_latest_segments_and_reports_the_loss_of_others() {

@@ -30,7 +30,7 @@ fn page<Id>(limit: u32) -> PageRequest<Id> {
     PageRequest { after: None, limit }
 }
 
-// MAT-1
+/// One transaction writes the receipt, Events, ordering lanes and WorkItems. An Event has one WorkItem per work type.
 #[apply(all_engines)]
 #[tokio::test]
 async fn webhook_round_trips() {
@@ -61,7 +61,6 @@ async fn webhook_round_trips() {
     assert_eq!(work_item.source_key.as_deref(), Some("repo-1"));
 }
 
-// ADM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn duplicate_webhook_stores_one_event() {
@@ -91,7 +90,6 @@ async fn event_sizes_returns_body_lengths() {
     assert_eq!(sizes, [(ids[0], 0), (ids[1], 4), (ids[2], 100_000)].into());
 }
 
-// ADM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn reused_key_creates_event_whose_retries_are_duplicates() {
@@ -114,7 +112,8 @@ async fn reused_key_creates_event_whose_retries_are_duplicates() {
     assert_eq!(counts(&fixture).await, (6, 6));
 }
 
-// ADM-5
+/// If the provider documents that the dedup key identifies the event, another payload under that key becomes a visible
+/// variant of the first Event.
 #[apply(all_engines)]
 #[tokio::test]
 async fn variants_are_kept_on_first_event() {
@@ -137,7 +136,6 @@ async fn variants_are_kept_on_first_event() {
     assert_eq!(counts(&fixture).await, (1, 1));
 }
 
-// ADM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn resent_webhook_after_upgrade_is_duplicate() {
@@ -150,7 +148,7 @@ async fn resent_webhook_after_upgrade_is_duplicate() {
     assert!(matches!(result, EnqueueOutcome::Duplicate { events, .. } if events == [event_id]));
 }
 
-// MAT-4
+/// An existing Event stands for a new one only if their sources match too.
 #[apply(all_engines)]
 #[tokio::test]
 async fn same_key_with_different_source_is_new_event() {
@@ -161,7 +159,6 @@ async fn same_key_with_different_source_is_new_event() {
     assert_eq!(counts(&fixture).await, (2, 2));
 }
 
-// ADM-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn batch_webhook_preserves_event_order() {
@@ -174,7 +171,6 @@ async fn batch_webhook_preserves_event_order() {
     assert_eq!(ids(&claimed), work_items);
 }
 
-// MAT-3, MAT-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_duplicates_store_one_event() {
@@ -201,7 +197,6 @@ async fn concurrent_duplicates_store_one_event() {
     assert_eq!(counts(&fixture).await, (1, 1));
 }
 
-// MAT-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn partially_duplicate_webhook_stores_new_events() {
@@ -219,7 +214,6 @@ async fn partially_duplicate_webhook_stores_new_events() {
     assert_eq!(counts(&fixture).await, (89, 89));
 }
 
-// MAT-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn resent_webhook_repairs_missing_work_item() {
@@ -242,7 +236,6 @@ async fn resent_webhook_repairs_missing_work_item() {
     assert!(fixture.store.queries().work_item(lost).await.unwrap().is_none());
 }
 
-// MAT-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn unknown_tenant_or_generation_is_rejected() {
@@ -256,7 +249,7 @@ async fn unknown_tenant_or_generation_is_rejected() {
     assert_eq!(counts(&fixture).await, (0, 0));
 }
 
-// MAT-5: webhooks that share a transaction succeed or fail independently.
+/// Webhooks that share a transaction succeed or fail independently.
 #[apply(all_engines)]
 #[tokio::test]
 async fn rejected_webhook_does_not_fail_its_group() {
@@ -324,7 +317,6 @@ async fn fill_queue(fixture: &Fixture, length: usize) -> &'static str {
     }
 }
 
-// ADM-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn full_queue_rejects_immediately() {
@@ -334,7 +326,6 @@ async fn full_queue_rejects_immediately() {
     assert_eq!(fill_queue(&byte_limited, 600).await, "bytes");
 }
 
-// WRK-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn finish_is_accepted_while_webhook_queue_is_full() {
@@ -366,7 +357,6 @@ async fn finish_is_accepted_while_webhook_queue_is_full() {
     assert_eq!(fixture.store.messages().cancel(message.id, START).await.unwrap(), CancelOutcome::Cancelled);
 }
 
-// ADM-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn empty_queue_accepts_oversized_webhook() {
@@ -376,7 +366,6 @@ async fn empty_queue_accepts_oversized_webhook() {
     assert!(matches!(result, EnqueueOutcome::Stored { .. }));
 }
 
-// MAT-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn same_key_for_another_pack_is_new_event() {

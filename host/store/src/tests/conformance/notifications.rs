@@ -86,7 +86,8 @@ async fn usage_of(fixture: &Fixture, tenant: &TenantName) -> Usage {
     fixture.store.tenants().usage(std::slice::from_ref(tenant)).await.unwrap().get(tenant)
 }
 
-// NTF-1
+/// A notification is stored by the transaction that commits its change, and has exactly one message ID, despite
+/// unconfirmed commits.
 #[apply(all_engines)]
 #[tokio::test]
 async fn failure_and_its_notification_are_committed_together() {
@@ -112,7 +113,7 @@ async fn failure_and_its_notification_are_committed_together() {
     fixture.assert_counters_match().await;
 }
 
-// NTF-1: the second store stands for the first after it has lost the commit.
+/// The second store stands for the first after it has lost the commit.
 #[tokio::test]
 async fn run_that_fails_again_after_a_rewind_gets_the_same_id() {
     let mut ids = Vec::new();
@@ -126,7 +127,8 @@ async fn run_that_fails_again_after_a_rewind_gets_the_same_id() {
     assert_eq!(ids[0], ids[1]);
 }
 
-// NTF-2
+/// Every end of a run that was started through the API causes a notification. An execution that continues as a
+/// successor does not end its run.
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_from_the_api_is_reported_when_its_chain_ends_and_again_after_a_replay() {
@@ -153,7 +155,6 @@ async fn run_from_the_api_is_reported_when_its_chain_ends_and_again_after_a_repl
     fixture.assert_counters_match().await;
 }
 
-// NTF-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn tick_from_the_api_is_reported_even_if_it_is_superseded() {
@@ -180,7 +181,6 @@ async fn tick_from_the_api_is_reported_even_if_it_is_superseded() {
     );
 }
 
-// NTF-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn cancellations_and_drains_are_reported_like_other_endings() {
@@ -210,7 +210,6 @@ async fn cancellations_and_drains_are_reported_like_other_endings() {
     assert_eq!(about_runs(&fixture).await, expected);
 }
 
-// NTF-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn failure_of_a_child_is_reported_whether_or_not_its_parent_waits() {
@@ -231,7 +230,6 @@ async fn failure_of_a_child_is_reported_whether_or_not_its_parent_waits() {
     assert_eq!(about_runs(&fixture).await, expected);
 }
 
-// NTF-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn child_that_fails_after_it_has_lost_a_race_is_reported() {
@@ -277,7 +275,6 @@ async fn search_failing(fixture: &Fixture) -> usize {
     }
 }
 
-// NTF-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn every_stuck_run_is_reported_once_however_many_hosts_see_it() {
@@ -304,7 +301,8 @@ async fn every_stuck_run_is_reported_once_however_many_hosts_see_it() {
     fixture.assert_counters_match().await;
 }
 
-// NTF-2
+/// A stuck run causes another notification only if it gets stuck on a request that it starts later, or a request
+/// becomes held.
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_is_reported_again_only_for_a_request_that_it_starts_later() {
@@ -334,7 +332,7 @@ async fn run_is_reported_again_only_for_a_request_that_it_starts_later() {
     assert_eq!(about_runs(&fixture).await[1..], [notice(run, "stuck push retrying timing_out")]);
 }
 
-// NTF-2
+/// A notification names the run and the root of its family.
 #[apply(all_engines)]
 #[tokio::test]
 async fn stuck_descendant_names_the_run_that_the_application_has_started() {
@@ -356,7 +354,6 @@ async fn stuck_descendant_names_the_run_that_the_application_has_started() {
     assert_eq!((data.run_id, data.root_run_id), (run, job));
 }
 
-// NTF-2, FND-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn rate_limit_that_lasts_has_its_own_cause() {
@@ -379,7 +376,6 @@ async fn listed_as_stuck(fixture: &Fixture) -> Vec<WorkItemId> {
     page.items.iter().map(|stored| stored.listed.run.id).collect()
 }
 
-// NTF-2, FND-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn request_that_cannot_be_sent_makes_its_run_stuck() {
@@ -413,7 +409,6 @@ async fn request_that_cannot_be_sent_makes_its_run_stuck() {
     fixture.assert_counters_match().await;
 }
 
-// FND-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn failed_run_is_stuck_while_it_blocks_another() {
@@ -426,7 +421,6 @@ async fn failed_run_is_stuck_while_it_blocks_another() {
     assert_eq!(fixture.store.watchdog().failed_heads().await.unwrap(), 1);
 }
 
-// HLD-3, HLD-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn each_hold_is_reported_until_the_step_expires() {
@@ -455,7 +449,6 @@ async fn each_hold_is_reported_until_the_step_expires() {
     fixture.assert_counters_match().await;
 }
 
-// HLD-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn late_response_ends_a_hold() {
@@ -470,7 +463,7 @@ async fn late_response_ends_a_hold() {
     fixture.assert_counters_match().await;
 }
 
-// CHD-3
+/// If runs wait for each other through ordering lanes, the host fails one of the children that have not started.
 #[apply(all_engines)]
 #[tokio::test]
 async fn deadlock_fails_one_child_and_a_mere_queue_none() {
@@ -494,7 +487,7 @@ async fn deadlock_fails_one_child_and_a_mere_queue_none() {
     fixture.assert_counters_match().await;
 }
 
-// NTF-1
+/// If no destination is configured for them, notifications cost no database statement.
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_a_change_that_may_need_a_notification_costs_a_statement() {
@@ -513,7 +506,6 @@ async fn only_a_change_that_may_need_a_notification_costs_a_statement() {
     assert_eq!(fixture.notifications().await, []);
 }
 
-// NTF-5
 #[apply(server_engines)]
 #[tokio::test]
 async fn each_host_notifies_of_its_own_commits_by_its_own_configuration() {
@@ -530,7 +522,7 @@ async fn each_host_notifies_of_its_own_commits_by_its_own_configuration() {
     assert_eq!(destinations, ["app", "next"]);
 }
 
-// NTF-3
+/// Notifications count against no quota, and are delivered whatever the state of the tenant that they are about.
 #[apply(all_engines)]
 #[tokio::test]
 async fn state_and_quota_of_the_tenant_do_not_apply_but_the_hold_of_all_does() {
@@ -555,7 +547,6 @@ async fn state_and_quota_of_the_tenant_do_not_apply_but_the_hold_of_all_does() {
     assert!(matches!(forged, Err(StoreError::Rejected(_))), "{forged:?}");
 }
 
-// NTF-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn notification_outlives_erasures_and_then_leaves_nothing_behind() {
@@ -587,7 +578,6 @@ async fn notification_outlives_erasures_and_then_leaves_nothing_behind() {
     assert_eq!(raw.count("SELECT count(*) FROM usage_counter WHERE tenant = '_acme'").await, 0);
 }
 
-// NTF-1, OBS-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn failed_notification_is_logged_and_left_to_the_operator_and_causes_no_other() {
@@ -620,7 +610,8 @@ async fn pretend_backlog(fixture: &Fixture, change: i64) {
     write.await.unwrap();
 }
 
-// NTF-4
+/// The number of undelivered notifications is bounded. Beyond that bound, a change is committed without its
+/// notification. After that commit, the host sends a notification which says that some were dropped.
 #[apply(all_engines)]
 #[tokio::test]
 async fn full_share_refuses_no_change_and_every_drop_is_followed_by_a_report() {
@@ -654,7 +645,6 @@ async fn full_share_refuses_no_change_and_every_drop_is_followed_by_a_report() {
     fixture.assert_counters_match().await;
 }
 
-// NTF-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn each_tenant_has_its_own_lane_which_follows_a_resize() {
@@ -678,7 +668,6 @@ async fn each_tenant_has_its_own_lane_which_follows_a_resize() {
     assert_eq!(owners, ["_a", "_b", "_c"]);
 }
 
-// NTF-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn notifications_move_with_their_database() {

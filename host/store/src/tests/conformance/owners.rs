@@ -92,7 +92,6 @@ async fn fire_timer(fixture: &Fixture, lease: ShardLease, action: MessageId) -> 
     fixture.store.queries().message(action).await.unwrap().unwrap().detail.action.unwrap().run.unwrap()
 }
 
-// APP-26
 #[apply(all_engines)]
 #[tokio::test]
 async fn equal_keys_of_two_accounts_share_no_event_and_no_lane() {
@@ -124,7 +123,6 @@ async fn equal_keys_of_two_accounts_share_no_event_and_no_lane() {
     }
 }
 
-// APP-26
 #[apply(all_engines)]
 #[tokio::test]
 async fn tenant_and_its_default_connections_share_lanes() {
@@ -137,7 +135,6 @@ async fn tenant_and_its_default_connections_share_lanes() {
     assert_eq!(fixture.drain().await, [first, later[0], later[1]]);
 }
 
-// APP-26, ERA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn erased_event_is_a_duplicate_only_for_its_own_account() {
@@ -153,7 +150,6 @@ async fn erased_event_is_a_duplicate_only_for_its_own_account() {
     assert_eq!([send(&second).await, send(&first).await], [false, true]);
 }
 
-// APP-26, RDY-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn repaired_run_has_the_owner_of_its_event() {
@@ -165,7 +161,6 @@ async fn repaired_run_has_the_owner_of_its_event() {
     assert_eq!(fixture.claim(1).await[0].accounts.owner, Some(owner));
 }
 
-// APP-24
 #[apply(all_engines)]
 #[tokio::test]
 async fn every_new_run_is_bound_to_an_app_that_has_been_connected_since_its_cause_began() {
@@ -192,7 +187,6 @@ async fn every_new_run_is_bound_to_an_app_that_has_been_connected_since_its_caus
     assert_eq!(bound(&stamp(&fixture, parent).await, "chat"), None);
 }
 
-// APP-24
 #[apply(all_engines)]
 #[tokio::test]
 async fn new_binding_is_stored_with_the_steps_and_reaches_their_messages_and_children() {
@@ -210,7 +204,6 @@ async fn new_binding_is_stored_with_the_steps_and_reaches_their_messages_and_chi
     assert_eq!(fixture.store.messages().payloads(&[message]).await.unwrap()[0].accounts, accounts);
 }
 
-// APP-24, APP-26
 #[apply(all_engines)]
 #[tokio::test]
 async fn child_for_another_connection_has_its_lanes_and_is_listed_under_it() {
@@ -242,7 +235,6 @@ async fn child_for_another_connection_has_its_lanes_and_is_listed_under_it() {
     }
 }
 
-// APP-26, RPL-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_is_overtaken_only_by_a_run_of_its_own_account() {
@@ -258,7 +250,6 @@ async fn replay_is_overtaken_only_by_a_run_of_its_own_account() {
     fixture.replay_first(failed[0]).await;
 }
 
-// APP-26, SND-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn idempotency_key_of_a_message_is_scoped_to_a_later_connection() {
@@ -281,7 +272,7 @@ async fn idempotency_key_of_a_message_is_scoped_to_a_later_connection() {
     }
 }
 
-// APP-26
+/// The runs of a replaced connection block no ordering lane, and commit no state, timers or records.
 #[apply(all_engines)]
 #[tokio::test]
 async fn ended_work_fails_and_leaves_its_lanes_to_the_next_account() {
@@ -324,7 +315,6 @@ async fn ended_work_fails_and_leaves_its_lanes_to_the_next_account() {
     assert_settled(&fixture).await;
 }
 
-// APP-26
 #[apply(all_engines)]
 #[tokio::test]
 async fn timer_of_ended_work_counts_as_cancelled_when_it_fires() {
@@ -342,7 +332,6 @@ async fn timer_of_ended_work_counts_as_cancelled_when_it_fires() {
     assert_eq!(Vec::from_iter(current), [kept]);
 }
 
-// APP-27
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_passes_the_waits_of_another_account() {
@@ -364,7 +353,6 @@ async fn signal_passes_the_waits_of_another_account() {
     assert_eq!(received(&fixture, &[unbound]).await, ["kept"]);
 }
 
-// APP-27
 #[apply(all_engines)]
 #[tokio::test]
 async fn wait_passes_the_signals_of_another_account() {
@@ -383,7 +371,6 @@ async fn wait_passes_the_signals_of_another_account() {
     assert_eq!(received(&fixture, &runs).await, ["b", "c", "d", OPEN, "a"]);
 }
 
-// APP-27
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_passes_the_runs_that_are_bound_to_a_replaced_account() {
@@ -401,7 +388,6 @@ async fn signal_passes_the_runs_that_are_bound_to_a_replaced_account() {
     assert_eq!(received(&fixture, &runs).await, [OPEN, OPEN, OPEN, "1", "2"]);
 }
 
-// APP-27
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_of_a_refused_account_does_not_pass_to_the_next_with_its_number() {
@@ -421,7 +407,6 @@ async fn signal_of_a_refused_account_does_not_pass_to_the_next_with_its_number()
     assert_eq!(received(&fixture, &[run]).await, [OPEN]);
 }
 
-// APP-27, SIG-2
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cost_of_a_signal_does_not_depend_on_the_connections_that_use_its_address() {

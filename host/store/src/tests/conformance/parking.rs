@@ -38,7 +38,7 @@ async fn parked(fixture: &Fixture, account: &str) -> Vec<ParkedEvent> {
     fixture.store.parked().events(&app(), account, &routes, page).await.unwrap().items
 }
 
-// APP-17, APP-19
+/// An event that no tenant can take is parked. It is deduplicated, and concurrent hosts hand it over once.
 #[apply(all_engines)]
 #[tokio::test]
 async fn parked_events_are_handed_over_once_and_in_order() {
@@ -71,7 +71,6 @@ async fn parked_events_are_handed_over_once_and_in_order() {
     fixture.assert_counters_match().await;
 }
 
-// ADM-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn another_payload_is_parked_and_becomes_a_variant() {
@@ -98,7 +97,8 @@ async fn another_payload_is_parked_and_becomes_a_variant() {
     fixture.assert_counters_match().await;
 }
 
-// APP-18, APP-20
+/// No parked event is evicted to make room. One that was parked for a tenant does not expire, and is erased with that
+/// tenant.
 #[apply(all_engines)]
 #[tokio::test]
 async fn unknown_accounts_leave_room_for_tenants_and_only_their_events_expire() {
@@ -132,7 +132,6 @@ async fn unknown_accounts_leave_room_for_tenants_and_only_their_events_expire() 
     }
 }
 
-// APP-21
 #[apply(all_engines)]
 #[tokio::test]
 async fn signature_belongs_to_its_first_account_until_it_expires() {

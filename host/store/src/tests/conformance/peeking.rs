@@ -4,7 +4,6 @@
 
 use super::*;
 
-// CLM-3, CLM-4, STA-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn peek_shows_claim_order_and_status() {
@@ -38,7 +37,6 @@ async fn peek_shows_claim_order_and_status() {
     assert_eq!(limited.items, peeked.items[..1]);
 }
 
-// CLM-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn peek_filters_by_work_type() {
@@ -52,7 +50,8 @@ async fn peek_filters_by_work_type() {
     assert_eq!(peeked, forebay_api::Queue { items: Vec::new(), blocked: 0 });
 }
 
-// IDL-2
+/// A host finds out where there is work with one statement for all packs, generations and queue classes. A commit wakes
+/// only the schedulers of the packs that it concerns.
 #[apply(all_engines)]
 #[tokio::test]
 async fn survey_and_own_commits_tell_where_work_is() {

@@ -30,7 +30,7 @@ async fn stored(fixture: &Fixture, id: WorkItemId) -> Option<String> {
     fixture.store.queries().work_item(id).await.unwrap().unwrap().progress.map(|json| json.to_string())
 }
 
-// RPT-1, RPT-2, QUO-1
+/// Progress is stored with the run's next commit, even one that records a failure.
 #[apply(all_engines)]
 #[tokio::test]
 async fn every_kind_of_commit_stores_the_progress() {
@@ -59,7 +59,7 @@ async fn every_kind_of_commit_stores_the_progress() {
     assert_eq!(stored(&fixture, id).await.unwrap(), "1");
 }
 
-// RPT-1, QUO-1, RET-7
+/// Successors and the replays of failed executions begin with the run's progress.
 #[apply(all_engines)]
 #[tokio::test]
 async fn progress_stays_with_its_run_until_that_is_deleted() {
@@ -87,7 +87,6 @@ async fn progress_stays_with_its_run_until_that_is_deleted() {
     fixture.assert_counters_match().await;
 }
 
-// RPT-1
 #[tokio::test]
 async fn replay_of_a_successful_run_starts_without_progress() {
     let fixture = start().await;
@@ -96,7 +95,6 @@ async fn replay_of_a_successful_run_starts_without_progress() {
     assert_eq!(stored(&fixture, fixture.replay_first(run.item.id).await).await, None);
 }
 
-// RPT-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn progress_adds_no_statement_to_a_direct_step() {

@@ -34,7 +34,8 @@ const READY: (WorkState, ProjectionStatus) = (WorkState::Ready, ProjectionStatus
 const QUEUED: (WorkState, ProjectionStatus) = (WorkState::Blocked, ProjectionStatus::Queued);
 const FINISHED: (WorkState, ProjectionStatus) = (WorkState::Done, ProjectionStatus::Finished);
 
-// COA-3
+/// With `source_projection`, one item per projection is active at a time. A queued item is not ready and blocks nothing
+/// until the active item finishes and activates it in the same transaction.
 #[apply(all_engines)]
 #[tokio::test]
 async fn queued_generation_waits_for_active_one() {
@@ -65,7 +66,6 @@ async fn queued_generation_waits_for_active_one() {
     fixture.assert_counters_match().await;
 }
 
-// COA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn burst_keeps_only_latest_generation_queued() {
@@ -90,7 +90,6 @@ async fn burst_keeps_only_latest_generation_queued() {
     fixture.assert_counters_match().await;
 }
 
-// COA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn queued_generation_blocks_no_other_route_or_source() {
@@ -110,7 +109,6 @@ async fn queued_generation_blocks_no_other_route_or_source() {
     fixture.assert_counters_match().await;
 }
 
-// COA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn event_without_source_is_not_projected() {
@@ -123,7 +121,6 @@ async fn event_without_source_is_not_projected() {
     assert_eq!(fixture.store.queries().work_item(ids[0]).await.unwrap().unwrap().projection, None);
 }
 
-// COA-3, CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn dead_generation_is_active_until_it_leaves_lane() {
@@ -144,7 +141,6 @@ async fn dead_generation_is_active_until_it_leaves_lane() {
     fixture.assert_counters_match().await;
 }
 
-// COA-3, RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_is_queued_and_never_superseded() {
@@ -164,7 +160,7 @@ async fn replay_is_queued_and_never_superseded() {
     fixture.assert_counters_match().await;
 }
 
-// COA-3, CLM-1: the claim statement checks activation even if the row is ready.
+/// The claim statement checks activation even if the row is ready.
 #[apply(all_engines)]
 #[tokio::test]
 async fn claim_skips_inactive_generation() {
@@ -179,7 +175,7 @@ async fn claim_skips_inactive_generation() {
     assert_eq!(ids(&fixture.claim(10).await), [active]);
 }
 
-// COA-3: holds whether the result is lost before or after the commit.
+/// Holds whether the result is lost before or after the commit.
 #[apply(all_engines)]
 #[tokio::test]
 async fn finish_and_successor_activation_are_atomic() {
@@ -209,7 +205,7 @@ async fn finish_and_successor_activation_are_atomic() {
     }
 }
 
-// COA-3, CLM-5: after a crash, the successor waits for the host that reclaims the active generation.
+/// After a crash, the successor waits for the host that reclaims the active generation.
 #[apply(all_engines)]
 #[tokio::test]
 async fn reclaimed_generation_activates_successor() {
@@ -229,7 +225,6 @@ async fn reclaimed_generation_activates_successor() {
     fixture.assert_counters_match().await;
 }
 
-// COA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn sweep_activates_stranded_successor() {
@@ -247,7 +242,6 @@ async fn sweep_activates_stranded_successor() {
     assert_eq!(fixture.drain().await, [queued]);
 }
 
-// COA-3, RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn nested_replay_waits_for_active_generation() {
@@ -267,7 +261,7 @@ async fn nested_replay_waits_for_active_generation() {
     fixture.assert_counters_match().await;
 }
 
-// COA-3: a replay blocks the lane during retries, just like the original generation.
+/// A replay blocks the lane during retries, just like the original generation.
 #[apply(all_engines)]
 #[tokio::test]
 async fn retrying_replay_stays_in_lane() {

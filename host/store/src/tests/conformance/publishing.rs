@@ -74,7 +74,6 @@ fn shard_assignment_is_stable() {
     assert_ne!(shard("a", "bc", 65_535), shard("ab", "c", 65_535));
 }
 
-// TL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn feed_lists_commands_in_commit_order() {
@@ -109,8 +108,8 @@ async fn feed_lists_commands_in_commit_order() {
     assert!(fixture.store.messages().feed(ShardId(1 - shard.0), 0, false, 100).await.unwrap().entries.is_empty());
 }
 
-// TL-2: a snapshot can include a transaction but miss an earlier one that it waited for. Reading past the shard's
-// recorded end would skip the earlier one forever.
+/// A snapshot can include a transaction but miss an earlier one that it waited for. Reading past the shard's recorded
+/// end would skip the earlier one forever.
 #[apply(all_engines)]
 #[tokio::test]
 async fn feed_page_stops_at_recorded_end() {
@@ -132,7 +131,6 @@ async fn feed_page_stops_at_recorded_end() {
     }
 }
 
-// TL-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn admission_starts_attempt_and_outcome_finishes_it() {
@@ -158,7 +156,7 @@ async fn admission_starts_attempt_and_outcome_finishes_it() {
     fixture.store.assert_counters_match().await;
 }
 
-// TL-4, TL-5: attempt numbers restart after a reschedule, so an outcome must also match the generation.
+/// Attempt numbers restart after a reschedule, so an outcome must also match the generation.
 #[apply(all_engines)]
 #[tokio::test]
 async fn outcome_from_previous_generation_is_ignored() {
@@ -176,7 +174,6 @@ async fn outcome_from_previous_generation_is_ignored() {
     assert_eq!(fixture.message_state(id).await, MessageState::Published);
 }
 
-// TL-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn cancelled_message_is_not_admitted() {
@@ -189,7 +186,8 @@ async fn cancelled_message_is_not_admitted() {
     assert_eq!(reschedule, RescheduleOutcome::TooLate(TooLate::NotPending(MessageState::Cancelled)));
 }
 
-// TL-5
+/// After Publish Admission, a cancellation or reschedule is too late, and stays so while the attempt's outcome is
+/// unknown.
 #[apply(all_engines)]
 #[tokio::test]
 async fn commands_after_admission_are_too_late() {
@@ -213,7 +211,6 @@ async fn commands_after_admission_are_too_late() {
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale, "an operator must resolve it first");
 }
 
-// CRD-23
 #[apply(all_engines)]
 #[tokio::test]
 async fn rejected_message_is_made_due_once_and_keeps_its_place() {
@@ -247,7 +244,6 @@ async fn uncertain_retry(fixture: &Fixture) -> (MessageId, ShardLease) {
     (id, lease)
 }
 
-// TL-5, TL-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn uncertain_attempt_prevents_cancel_and_reschedule() {
@@ -273,7 +269,6 @@ async fn uncertain_attempt_prevents_cancel_and_reschedule() {
     assert_eq!(fixture.store.messages().cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(may_have_arrived));
 }
 
-// TL-6, LAN-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn resolving_uncertain_retry_keeps_its_position() {
@@ -309,7 +304,6 @@ async fn resolving_uncertain_retry_keeps_its_position() {
     }
 }
 
-// TL-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn cancel_and_admission_race_has_one_winner() {
@@ -348,7 +342,6 @@ async fn reacquire(fixture: &Fixture) -> ShardLease {
     fixture.store.shards().acquire(ShardId(shard(fixture)), host, LEASE, NOW).await.unwrap().unwrap()
 }
 
-// TL-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn reschedule_starts_new_generation() {
@@ -371,7 +364,6 @@ async fn reschedule_starts_new_generation() {
     assert!(fixture.store.messages().entries(&[unknown_id]).await.unwrap().is_empty());
 }
 
-// TL-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn new_owner_settles_abandoned_attempts() {
@@ -396,7 +388,6 @@ async fn new_owner_settles_abandoned_attempts() {
     assert_eq!(fixture.message_state(message_ids[1]).await, MessageState::Uncertain);
 }
 
-// TL-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn former_owner_can_only_record_its_own_open_attempt() {
@@ -428,7 +419,7 @@ async fn former_owner_can_only_record_its_own_open_attempt() {
     assert!(record(&fixture, new, id, 1, AfterAttempt::Published).await);
 }
 
-// TL-7, TL-3: with a single host there is no other owner, so a wall clock jump must not fence the lease.
+/// With a single host there is no other owner, so a wall clock jump must not fence the lease.
 #[tokio::test]
 async fn single_host_lease_survives_clock_jump() {
     let fixture = start().await;
@@ -437,7 +428,6 @@ async fn single_host_lease_survives_clock_jump() {
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
 }
 
-// TL-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn shard_lease_renew_release_and_reacquire() {
@@ -460,7 +450,6 @@ async fn expire(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
     fixture.store.messages().expire(lease, vec![request], fixture.now()).await.unwrap()[0]
 }
 
-// TL-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn message_expires_at_deadline() {
@@ -478,7 +467,6 @@ async fn message_expires_at_deadline() {
     assert_eq!(fixture.message_state(message.id).await, MessageState::Expired);
 }
 
-// TL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn feed_growth_notifies_subscribers() {

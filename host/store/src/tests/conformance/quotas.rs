@@ -96,7 +96,8 @@ fn done_with(changes: FlowChanges, reads: Vec<Reading>) -> Disposition {
     Disposition::Done { note: None, ignored: false, messages: Vec::new(), record, changes: changes.boxed() }
 }
 
-// QUO-1
+/// Each tenant's stored rows and bytes are counted in every state, by the transaction that adds, changes or deletes
+/// them. A recount repairs wrong counts.
 #[apply(all_engines)]
 #[tokio::test]
 async fn usage_follows_every_kind_of_write() {
@@ -183,7 +184,6 @@ async fn usage_follows_every_kind_of_write() {
     assert_eq!(usage(&fixture.into_reopened().await).await, Usage::rows(1));
 }
 
-// QUO-1, TEN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn new_tenant_does_not_pay_for_the_audit_entries_of_an_erased_one() {
@@ -209,7 +209,8 @@ async fn store_journal(fixture: &Fixture, tenant: &str, end: fn(FlowChanges) -> 
     run.id
 }
 
-// QUO-6
+/// The journals that retention would delete give way, oldest first, before a quota refuses a webhook, a send, a start
+/// or a blob. No other journal does, and none does during a hold.
 #[apply(all_engines)]
 #[tokio::test]
 async fn oldest_journals_give_way_to_webhooks_and_sends() {
@@ -247,7 +248,8 @@ async fn oldest_journals_give_way_to_webhooks_and_sends() {
     assert_pruned(7).await;
 }
 
-// QUO-2, QUO-3
+/// A duplicate of something stored is still acknowledged, and input is accepted again as soon as the usage is below the
+/// quota.
 #[apply(all_engines)]
 #[tokio::test]
 async fn quota_refuses_only_what_is_new() {
@@ -285,7 +287,6 @@ async fn quota_refuses_only_what_is_new() {
     assert_eq!(outcomes.iter().filter(|outcome| **outcome != EnqueueOutcome::OverQuota).count(), 5);
 }
 
-// TEN-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
@@ -319,7 +320,8 @@ async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
     fixture.assert_counters_match().await;
 }
 
-// QUO-4
+/// At twice its quota, a tenant's timers are postponed, and only the first failed attempt of each message is logged. At
+/// twenty times, all of its runs are postponed.
 #[apply(all_engines)]
 #[tokio::test]
 async fn timers_and_attempt_logs_stop_growing_before_runs_do() {

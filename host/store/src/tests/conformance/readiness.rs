@@ -22,7 +22,6 @@ async fn repair(fixture: &Fixture) -> u64 {
     repair.repaired
 }
 
-// RDY-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
@@ -42,7 +41,7 @@ async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
         raw.close().await;
         assert_eq!(fixture.store.health().check_claims().await.unwrap(), None, "{restore_sql}");
     }
-    // RDY-2: an inconclusive check is an error, not a gap.
+    // An inconclusive check is an error, not a gap.
     let held = fixture.store.hold_read_pool().await;
     assert!(fixture.store.health().check_claims().await.is_err());
     assert!(fixture.store.health().scan_coverage(&CoverageScan::default()).await.is_err());
@@ -50,7 +49,7 @@ async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
     assert_eq!(fixture.store.health().check_claims().await.unwrap(), None);
 }
 
-// RDY-1, RDY-3: covers both new Events and Events that were already scanned.
+/// Covers both new Events and Events that were already scanned.
 #[apply(all_engines)]
 #[tokio::test]
 async fn coverage_scan_detects_gap_and_repair() {
@@ -85,7 +84,7 @@ async fn coverage_scan_detects_gap_and_repair() {
     assert_eq!((progress.is_complete(), progress.gap(&pack())), (true, None));
 }
 
-// RDY-1: after a restart, only the rolling rescan revisits the confirmed range.
+/// After a restart, only the rolling rescan revisits the confirmed range.
 #[apply(all_engines)]
 #[tokio::test]
 async fn coverage_scan_resumes_from_mark() {
@@ -117,7 +116,7 @@ async fn coverage_scan_resumes_from_mark() {
     raw.close().await;
 }
 
-// RDY-1: a slow database is scanned in smaller steps without losing progress.
+/// A slow database is scanned in smaller steps without losing progress.
 #[apply(all_engines)]
 #[tokio::test]
 async fn coverage_scan_step_shrinks_to_minimum() {

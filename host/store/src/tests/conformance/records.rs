@@ -58,7 +58,6 @@ pub(super) fn keys(page: &Value) -> Vec<&str> {
     page["records"].as_array().unwrap().iter().map(|record| record["key"].as_str().unwrap()).collect()
 }
 
-// REC-1, GST-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn values_are_returned_as_they_were_written() {
@@ -77,7 +76,6 @@ async fn values_are_returned_as_they_were_written() {
     assert_settled(&fixture).await;
 }
 
-// REC-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn one_read_returns_small_and_large_values() {
@@ -90,7 +88,6 @@ async fn one_read_returns_small_and_large_values() {
     assert_eq!(Vec::from_iter(found), values);
 }
 
-// SHR-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn large_finishes_wait_for_the_share_of_their_tenant() {
@@ -120,7 +117,6 @@ async fn large_finishes_wait_for_the_share_of_their_tenant() {
     assert!(matches!(granted, [Some(_), None]));
 }
 
-// REC-1, SQL-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn pages_have_the_keys_with_a_prefix_in_the_order_of_their_bytes() {
@@ -144,7 +140,6 @@ async fn pages_have_the_keys_with_a_prefix_in_the_order_of_their_bytes() {
     assert_eq!(keys(&perform(&fixture, get(&["b", "a ", "A/1", "B"])).await), ["A/1", "a ", "b"]);
 }
 
-// REC-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn response_never_exceeds_its_limit() {
@@ -163,7 +158,6 @@ async fn response_never_exceeds_its_limit() {
     }
 }
 
-// REC-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn write_changes_nothing_unless_all_of_its_conditions_hold() {
@@ -190,7 +184,7 @@ async fn write_changes_nothing_unless_all_of_its_conditions_hold() {
     assert_settled(&fixture).await;
 }
 
-// REC-1
+/// A step on records takes effect once, in the transaction that stores it.
 #[apply(all_engines)]
 #[tokio::test]
 async fn write_happens_once_with_its_step() {
@@ -218,7 +212,6 @@ async fn write_happens_once_with_its_step() {
     assert_settled(&fixture).await;
 }
 
-// REC-1, TEN-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn step_reaches_no_record_of_another_tenant_or_pack_and_no_state() {
@@ -248,7 +241,6 @@ async fn step_reaches_no_record_of_another_tenant_or_pack_and_no_state() {
     assert_eq!(outcomes(&fixture, neighbour).await, [r#"{"records":[{"key":"a","version":7,"value":0}]}"#]);
 }
 
-// REC-1, QUO-1, TEN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn records_are_counted_and_erased_with_their_tenant() {
@@ -274,7 +266,6 @@ async fn records_are_counted_and_erased_with_their_tenant() {
     fixture.assert_counters_match().await;
 }
 
-// REC-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn one_of_concurrent_conditional_writes_succeeds() {
@@ -293,7 +284,7 @@ async fn one_of_concurrent_conditional_writes_succeeds() {
     assert_settled(&fixture).await;
 }
 
-// REC-2
+/// A cursor that has missed a deletion is refused.
 #[apply(all_engines)]
 #[tokio::test]
 async fn cursor_ends_only_when_a_deletion_that_it_needs_has_expired() {
@@ -322,7 +313,6 @@ async fn cursor_ends_only_when_a_deletion_that_it_needs_has_expired() {
     assert_settled(&fixture).await;
 }
 
-// REC-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn sweep_spares_what_its_round_has_written_even_if_unchanged() {
@@ -335,7 +325,6 @@ async fn sweep_spares_what_its_round_has_written_even_if_unchanged() {
     assert_eq!(keys(&perform(&fixture, list("", None, 9)).await), ["a/changed", "a/new", "a/same", "b"]);
 }
 
-// REC-1
 #[tokio::test]
 async fn deletion_of_a_prefix_spares_the_keys_around_it() {
     let fixture = start().await;

@@ -29,7 +29,6 @@ async fn fail_after(fixture: &Fixture, lease: ShardLease, statuses: [u16; 2]) ->
     Execution::claim(fixture, id).await.fail().await
 }
 
-// RND-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_draws_anew_only_for_rejected_writes_that_it_repeats() {

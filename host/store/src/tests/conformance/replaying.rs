@@ -10,7 +10,6 @@ fn dead(leaves_lane: bool) -> Disposition {
     Disposition::Dead { failure: failure(), leaves_lane, changes: None }
 }
 
-// RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_creates_one_child_for_same_event() {
@@ -39,7 +38,6 @@ async fn replay_creates_one_child_for_same_event() {
     }
 }
 
-// RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn replays_can_be_chained() {
@@ -60,7 +58,6 @@ async fn replays_can_be_chained() {
     fixture.assert_counters_match().await;
 }
 
-// RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn unfinished_item_cannot_be_replayed() {
@@ -80,7 +77,7 @@ async fn unfinished_item_cannot_be_replayed() {
     assert_eq!(fixture.store.count_rows().await.unwrap().work_items.values().sum::<u64>(), 2);
 }
 
-// RPL-2
+/// A legacy `replayed_at` on the Event is a read-only fence: if it is set, no second replay is created.
 #[apply(all_engines)]
 #[tokio::test]
 async fn legacy_replay_marker_fences_replay() {
@@ -95,7 +92,6 @@ async fn legacy_replay_marker_fences_replay() {
     assert_eq!(raw.count("SELECT replayed_at FROM event").await, 42, "the marker must not be modified");
 }
 
-// RPL-1, CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_joins_tail_of_lane() {
@@ -115,7 +111,6 @@ async fn replay_joins_tail_of_lane() {
     fixture.assert_counters_match().await;
 }
 
-// RPL-1, CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_a_dead_head_takes_its_place() {
@@ -136,7 +131,6 @@ async fn replay_of_a_dead_head_takes_its_place() {
     fixture.assert_counters_match().await;
 }
 
-// RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_replays_create_one_child() {
@@ -183,7 +177,6 @@ async fn event_is_listed_as_dead_until_replayed() {
     assert_eq!((all.items[1].status, all.items[1].replayed_at), (Some(RunStatus::Succeeded), Some(fixture.now())));
 }
 
-// RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_ordinals_continue_after_restart() {
@@ -198,7 +191,6 @@ async fn replay_ordinals_continue_after_restart() {
     fixture.assert_counters_match().await;
 }
 
-// RPL-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_runs_on_active_generation_unless_another_is_named() {
@@ -222,7 +214,6 @@ async fn replay_runs_on_active_generation_unless_another_is_named() {
     fixture.assert_counters_match().await;
 }
 
-// RPL-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn batch_joins_lane_in_request_order() {
@@ -258,7 +249,8 @@ async fn is_accepted(fixture: &Fixture, request: Replay) -> bool {
     matches!(fixture.store.work().replay(vec![request]).await.unwrap()[0], ReplayOutcome::Replayed(_))
 }
 
-// RPL-7
+/// If the execution has ended with a compensation that succeeded, its replay needs the permission to repeat writes, and
+/// starts over.
 #[apply(all_engines)]
 #[tokio::test]
 async fn compensated_run_is_replayed_only_from_its_start() {
@@ -281,7 +273,8 @@ async fn compensated_run_is_replayed_only_from_its_start() {
     }
 }
 
-// RPL-8
+/// The replay of a failed execution is refused if a later run of its source has succeeded, has written or is ahead of
+/// it. The operator can allow repeats, or ask for a replay from the start.
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_that_a_later_one_of_its_source_has_overtaken_is_not_replayed_unasked() {
@@ -311,7 +304,6 @@ async fn run_that_a_later_one_of_its_source_has_overtaken_is_not_replayed_unaske
     fixture.assert_counters_match().await;
 }
 
-// RPL-8, RPL-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn failed_runs_of_a_source_are_replayed_only_in_their_order() {

@@ -34,7 +34,8 @@ async fn emit(fixture: &Fixture, key: &str, expected: &mut BTreeMap<String, Vec<
     fixture.finish_next(done(messages)).await;
 }
 
-// TL-8
+/// The number of shards can be changed while no host runs. The change loses no message, keeps each lane's order and can
+/// be repeated after a crash.
 #[apply(all_engines)]
 #[tokio::test]
 async fn interrupted_resize_keeps_messages_and_their_order() {
@@ -69,7 +70,7 @@ async fn interrupted_resize_keeps_messages_and_their_order() {
     fixture.assert_counters_match().await;
 }
 
-// TL-8
+/// No host emits or sends under an outdated count.
 #[apply(server_engines)]
 #[tokio::test]
 async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
@@ -90,7 +91,6 @@ async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
     }
 }
 
-// LAN-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn partitions_spread_one_destination_over_shards() {

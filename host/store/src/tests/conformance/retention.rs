@@ -67,7 +67,6 @@ async fn publish(fixture: &Fixture, ids: &[MessageId]) {
     fixture.store.shards().release(lease).await.unwrap();
 }
 
-// RET-1, RET-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn event_is_deleted_after_its_messages() {
@@ -93,7 +92,6 @@ async fn event_is_deleted_after_its_messages() {
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0));
 }
 
-// RET-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn deduplication_ends_when_event_is_deleted() {
@@ -118,7 +116,6 @@ async fn deduplication_ends_when_event_is_deleted() {
     assert_eq!(fixture.drain().await.len(), 1);
 }
 
-// RET-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn live_rows_are_never_deleted() {
@@ -146,7 +143,8 @@ async fn live_rows_are_never_deleted() {
     assert_eq!(fixture.message_state(waiting).await, MessageState::Scheduled);
 }
 
-// RET-2
+/// Failed work is kept until an operator acts, unless `retention.failed_days` is set. A dead head that blocks its
+/// ordering lane is kept even then.
 #[apply(all_engines)]
 #[tokio::test]
 async fn dead_rows_are_kept_until_replayed_or_expired() {
@@ -180,7 +178,6 @@ async fn dead_rows_are_kept_until_replayed_or_expired() {
     assert!(fixture.store.queries().event(blocker).await.unwrap().is_some(), "a dead lane head must be kept");
 }
 
-// RET-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn action_is_deleted_with_its_work_item_and_replays() {
@@ -216,7 +213,7 @@ async fn action_is_deleted_with_its_work_item_and_replays() {
     assert!(fixture.store.queries().work_item(apply_item).await.unwrap().is_none());
 }
 
-// RET-3: holds even if the emitting WorkItem has been deleted.
+/// Holds even if the emitting WorkItem has been deleted.
 #[apply(all_engines)]
 #[tokio::test]
 async fn action_inherits_queue_class_of_emitter() {
@@ -237,7 +234,6 @@ async fn action_inherits_queue_class_of_emitter() {
     assert_eq!(fixture.store.queries().work_item(apply_item).await.unwrap().unwrap().queue_class, QueueClass::Bulk);
 }
 
-// RET-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn receipt_is_deleted_with_its_last_event() {
@@ -258,7 +254,6 @@ async fn receipt_is_deleted_with_its_last_event() {
     assert_eq!(counts(&fixture).await[..2], [1, 1]);
 }
 
-// RET-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn ordinals_of_deleted_rows_are_not_reused_after_a_restart() {
@@ -283,7 +278,6 @@ async fn ordinals_of_deleted_rows_are_not_reused_after_a_restart() {
     }
 }
 
-// RET-4, TL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn feed_reports_gap_below_trim_mark() {
@@ -314,7 +308,6 @@ async fn feed_reports_gap_below_trim_mark() {
     assert_eq!(fixture.store.messages().feed_trimmed(shard).await.unwrap(), end + 1);
 }
 
-// RET-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn page_deletion_is_atomic() {
@@ -351,7 +344,6 @@ async fn page_deletion_is_atomic() {
     assert_eq!(counts(&fixture).await, [1, 1, 1, 0, 1, 1]);
 }
 
-// RET-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn pinned_rows_are_skipped_and_reported() {
@@ -394,7 +386,6 @@ async fn emit_from_source(fixture: &Fixture, message: NewMessage, source: &str) 
     id
 }
 
-// RET-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn attempt_log_is_deleted_with_its_message() {
@@ -437,7 +428,6 @@ async fn message_bodies_are_compressed_in_parts_and_deleted_with_their_message()
     assert_eq!(raw.count("SELECT count(*) FROM message_body").await, 0);
 }
 
-// TL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn feed_reports_gap_if_a_command_is_deleted_before_it_is_read() {

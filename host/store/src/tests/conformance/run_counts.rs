@@ -63,7 +63,6 @@ async fn execute(fixture: &Fixture, lease: ShardLease, id: WorkItemId, choice: u
 mod slow {
     use super::*;
 
-    // STA-3
     #[apply(all_engines)]
     #[tokio::test]
     async fn each_count_equals_its_list_after_any_history() {
@@ -114,7 +113,6 @@ async fn fail_after_continuing(fixture: &Fixture) {
     Execution::claim(fixture, children(fixture, replay).await[0]).await.fail().await;
 }
 
-// STA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn executions_that_an_earlier_release_has_replaced_are_counted_once() {
@@ -134,7 +132,6 @@ async fn executions_that_an_earlier_release_has_replaced_are_counted_once() {
     counts(&fixture, "after the repair").await;
 }
 
-// RUN-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn event_has_the_status_of_its_run() {
@@ -150,7 +147,6 @@ async fn event_has_the_status_of_its_run() {
     assert_eq!(statuses(Some(RunStatus::Succeeded)).await, []);
 }
 
-// STA-3
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cost_of_counting_is_independent_of_the_history() {

@@ -115,7 +115,6 @@ async fn check(fixture: &Fixture, lease: ShardLease, order: &[Event]) -> Option<
     ends.into_iter().next()
 }
 
-// SLP-1, SIG-1, SIG-3, CAN-1, CAN-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn no_order_loses_a_signal_or_leaves_a_run_waiting() {
@@ -134,7 +133,6 @@ async fn check_orders(sampling: usize) {
 }
 
 mod extended {
-    // SLP-1, SIG-1, SIG-3, CAN-1, CAN-2
     #[tokio::test]
     async fn no_order_loses_a_signal_or_leaves_a_run_waiting() {
         super::check_orders(1).await;

@@ -131,7 +131,6 @@ impl Replica {
     }
 }
 
-// APP-26, REC-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn tenant_and_its_default_connections_share_records_and_any_other_is_on_its_own() {
@@ -164,7 +163,6 @@ async fn tenant_and_its_default_connections_share_records_and_any_other_is_on_it
     fixture.assert_counters_match().await;
 }
 
-// APP-26, APP-31
 #[apply(all_engines)]
 #[tokio::test]
 async fn step_for_a_connection_uses_the_records_of_its_runs() {
@@ -185,7 +183,6 @@ async fn step_for_a_connection_uses_the_records_of_its_runs() {
     }
 }
 
-// APP-31, REC-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn round_that_the_tenant_begins_for_a_connection_is_one_of_both() {
@@ -205,7 +202,6 @@ async fn round_that_the_tenant_begins_for_a_connection_is_one_of_both() {
     }
 }
 
-// APP-26, REC-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn sweep_counts_each_visible_key_once_and_spares_what_any_of_its_scopes_has_written() {
@@ -227,7 +223,7 @@ async fn sweep_counts_each_visible_key_once_and_spares_what_any_of_its_scopes_ha
     assert_eq!(contents(&fixture, Some(&work)).await, "a=1 b=1 c=1");
 }
 
-// APP-26
+/// A refused new connection loses what it has stored.
 #[apply(all_engines)]
 #[tokio::test]
 async fn refused_or_replaced_account_takes_only_its_own_data_with_it() {
@@ -273,7 +269,6 @@ async fn refused_or_replaced_account_takes_only_its_own_data_with_it() {
     fixture.assert_counters_match().await;
 }
 
-// APP-26
 #[apply(all_engines)]
 #[tokio::test]
 async fn what_the_tenant_writes_over_the_data_of_an_account_stays_with_that_account() {
@@ -299,7 +294,6 @@ async fn what_the_tenant_writes_over_the_data_of_an_account_stays_with_that_acco
     fixture.assert_counters_match().await;
 }
 
-// APP-26, STT-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn latest_state_counts_and_its_deletion_uncovers_none() {
@@ -317,7 +311,8 @@ async fn latest_state_counts_and_its_deletion_uncovers_none() {
     fixture.assert_counters_match().await;
 }
 
-// APP-11, STT-1
+/// Only a connect or disconnect flow passes the earlier runs of its source. A run that was passed changes the state
+/// only if that is still what it began with.
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_that_a_connect_flow_has_passed_cannot_undo_its_change() {
@@ -347,7 +342,6 @@ async fn run_that_a_connect_flow_has_passed_cannot_undo_its_change() {
     }
 }
 
-// APP-26, REC-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn feed_of_the_tenant_lasts_until_a_scope_with_records_leaves_it() {
@@ -378,7 +372,6 @@ async fn feed_of_the_tenant_lasts_until_a_scope_with_records_leaves_it() {
     assert_eq!(own.follow(&fixture).await.unwrap(), "deleted a");
 }
 
-// APP-26, REC-2
 #[tokio::test]
 async fn replica_is_exact_after_any_changes_in_its_scopes() {
     let fixture = start().await;
@@ -412,7 +405,6 @@ async fn replica_is_exact_after_any_changes_in_its_scopes() {
     fixture.assert_counters_match().await;
 }
 
-// REC-2
 #[tokio::test]
 async fn cursor_from_before_there_were_scopes_lasts_while_all_parts_of_its_feed_are_visible() {
     let fixture = start().await;
@@ -430,7 +422,6 @@ async fn cursor_from_before_there_were_scopes_lasts_while_all_parts_of_its_feed_
     assert_eq!(old().follow(&fixture).await, None);
 }
 
-// APP-26, APP-30
 #[apply(local_servers)]
 #[tokio::test]
 async fn write_under_way_holds_up_no_other_connection() {

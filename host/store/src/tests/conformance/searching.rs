@@ -143,7 +143,8 @@ async fn costs(rows: u32) -> Vec<(String, u64)> {
     costs
 }
 
-// FND-1, RPL-5, RUN-7
+/// A page reads a bounded number of rows, whatever the size of the store. Every filter of the lists of runs, events and
+/// messages has an index.
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn search_cost_is_independent_of_history_size() {
@@ -157,7 +158,7 @@ async fn compare_costs(young_rows: u32, old_rows: u32) {
     }
 }
 
-// FND-2: each host numbers its rows from a block of its own.
+/// Each host numbers its rows from a block of its own.
 #[apply(server_engines)]
 #[tokio::test]
 async fn rows_of_several_hosts_are_listed_in_the_order_of_time() {
@@ -180,7 +181,6 @@ async fn rows_of_several_hosts_are_listed_in_the_order_of_time() {
 mod slow {
     use super::*;
 
-    // RPL-5
     #[tokio::test]
     async fn common_filters_that_never_match_together_are_searched_in_bounded_pages() {
         let fixture = start_measured().await;
@@ -197,7 +197,7 @@ mod slow {
 mod extended {
     use super::*;
 
-    // FND-1, RPL-5: `make campaign NAME=recovery` compares 30,000 runs with a million.
+    /// `make campaign NAME=recovery` compares 30,000 runs with a million.
     #[apply(all_but_oceanbase)]
     #[tokio::test]
     async fn search_costs_the_same_at_any_age() {

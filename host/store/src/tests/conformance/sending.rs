@@ -22,7 +22,6 @@ async fn send(fixture: &Fixture, key: &str, destinations: &[&str]) -> SendResult
     }
 }
 
-// SND-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn send_key_lasts_as_long_as_one_of_its_messages() {
@@ -39,7 +38,6 @@ async fn send_key_lasts_as_long_as_one_of_its_messages() {
     assert!(!send(&fixture, "key", &["c"]).await.duplicate);
 }
 
-// SND-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_sends_share_transactions_and_keys() {
@@ -51,7 +49,6 @@ async fn concurrent_sends_share_transactions_and_keys() {
     fixture.assert_counters_match().await;
 }
 
-// SND-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn backlog_follows_sent_messages_and_ignores_flows() {

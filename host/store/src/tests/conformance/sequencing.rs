@@ -16,7 +16,7 @@ async fn emit(fixture: &Fixture, message: NewMessage) -> MessageId {
     id
 }
 
-// LAN-4: neither the hosts' ordinals nor their clocks reflect the order of these commits.
+/// Neither the hosts' ordinals nor their clocks reflect the order of these commits.
 #[apply(server_engines)]
 #[tokio::test]
 async fn outbox_keeps_commit_order_across_hosts_without_locking_shards() {
@@ -42,7 +42,6 @@ async fn outbox_keeps_commit_order_across_hosts_without_locking_shards() {
     assert_eq!(read(&first).await.entries.iter().map(|entry| entry.seq).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
 }
 
-// TL-2, TL-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn commands_before_sequencing_are_numbered_alike_on_all_engines() {
@@ -60,7 +59,6 @@ async fn commands_before_sequencing_are_numbered_alike_on_all_engines() {
     }
 }
 
-// TL-2
 #[tokio::test]
 async fn appended_segment_equals_the_stored_feed() {
     let fixture = Fixture::new().await;
@@ -73,7 +71,6 @@ async fn appended_segment_equals_the_stored_feed() {
     assert_eq!(segment.entries, fixture.store.messages().feed(shard, 0, false, 100).await.unwrap().entries);
 }
 
-// TL-9
 #[apply(server_engines)]
 #[tokio::test]
 async fn webhook_takes_few_round_trips_with_any_number_of_shards() {

@@ -293,8 +293,8 @@ async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
     connection.query_all(Query::unchecked(&digest)).await.unwrap()
 }
 
-// STA-1: a sum can be briefly negative if a snapshot includes a claim but misses the webhook it waited for. Persistent
-// drift shows up in a metric and in the counter check.
+/// A sum can be briefly negative if a snapshot includes a claim but misses the webhook it waited for. Persistent drift
+/// shows up in a metric and in the counter check.
 #[apply(all_engines)]
 #[tokio::test]
 async fn negative_counter_is_clamped_and_reported() {
@@ -321,7 +321,7 @@ async fn negative_counter_is_clamped_and_reported() {
     assert_eq!(reported, [("queued runs (connector_event) of generation 1 of pack `github`", -2, 0)]);
 }
 
-// STA-1: detects errors that cancel out in the totals, such as a count on the wrong generation.
+/// Detects errors that cancel out in the totals, such as a count on the wrong generation.
 #[apply(all_engines)]
 #[tokio::test]
 async fn counters_are_compared_per_scope() {
@@ -335,7 +335,7 @@ async fn counters_are_compared_per_scope() {
     assert_eq!(fixture.store.health().counter_mismatches().await.unwrap().len(), 2);
 }
 
-// STA-2: an Event is counted through its WorkItem, or as uncovered if it has none.
+/// An Event is counted through its WorkItem, or as uncovered if it has none.
 #[apply(all_engines)]
 #[tokio::test]
 async fn covered_and_uncovered_events_are_counted_once() {
@@ -362,7 +362,6 @@ async fn covered_and_uncovered_events_are_counted_once() {
     assert_eq!(exact.rows.work_items, exact.counters.work_items);
 }
 
-// STA-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn stats_ignore_unknown_work_types() {
@@ -390,7 +389,7 @@ async fn stats_ignore_unknown_work_types() {
     assert_eq!(fixture.claim(10).await.len(), 1);
 }
 
-// STA-2: a failed query must not look like an empty store.
+/// A failed query must not look like an empty store.
 #[apply(all_engines)]
 #[tokio::test]
 async fn stats_propagate_database_errors() {
@@ -414,7 +413,6 @@ async fn empty_store_reports_zero_for_every_state() {
     assert!(stats.work_items.values().chain(stats.messages.values()).all(|count| *count == 0));
 }
 
-// OBS-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn oldest_uncertain_tracks_unresolved_messages() {
@@ -439,7 +437,7 @@ async fn oldest_uncertain_tracks_unresolved_messages() {
     assert_eq!(fixture.store.queries().oldest_uncertain().await.unwrap(), Some(fixture.now()));
 }
 
-// STA-1
+/// Statistics use the same scope and states as the claim path.
 #[apply(all_engines)]
 #[tokio::test]
 async fn stats_apply_pack_due_time_and_lease_expiry() {
@@ -485,7 +483,6 @@ mod slow {
         };
     }
 
-    // STA-1, STA-2
     #[apply(sqlite_before_servers)]
     #[tokio::test]
     async fn counters_match_rows_under_random_workload() {
@@ -505,7 +502,7 @@ mod slow {
         assert_eq!(seen, all_states, "the workloads must reach every state");
     }
 
-    // COA-4, STA-1, STA-2: includes replays and supersession. Triggers turn any change of an Event into an error.
+    /// Includes replays and supersession. Triggers turn any change of an Event into an error.
     #[apply(all_engines)]
     #[tokio::test]
     async fn events_are_immutable_and_counters_match() {

@@ -45,7 +45,6 @@ async fn run_counts(fixture: &Fixture) -> String {
     Vec::from_iter(counts.map(|(status, count)| format!("{count} {status}"))).join(", ")
 }
 
-// STA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn stats_count_runs_under_the_status_that_is_listed() {
@@ -95,7 +94,6 @@ async fn stats_count_runs_under_the_status_that_is_listed() {
     assert_eq!(run_counts(&fixture).await, "1 queued, 1 retrying, 1 succeeded");
 }
 
-// STA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn stats_do_not_count_steps_as_messages() {

@@ -26,7 +26,6 @@ fn all_done(ids: &[WorkItemId]) -> Vec<(WorkItemId, Disposition)> {
     ids.iter().map(|id| (*id, done(vec![]))).collect()
 }
 
-// CLM-11, CLM-8
 #[apply(all_engines)]
 #[tokio::test]
 async fn failing_follower_ends_the_streak_and_blocks_the_lane() {
@@ -54,7 +53,8 @@ async fn failing_follower_ends_the_streak_and_blocks_the_lane() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-11, CLM-5
+/// The result of a follower is recorded only under the head's lease, and only if all items before it are done and it is
+/// next in all of its ordering lanes.
 #[apply(all_engines)]
 #[tokio::test]
 async fn followers_are_fenced_by_the_heads_lease_and_by_lane_order() {
@@ -71,7 +71,6 @@ async fn followers_are_fenced_by_the_heads_lease_and_by_lane_order() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-11, GST-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn drained_follower_is_not_finished_on_its_old_generation() {
@@ -86,7 +85,6 @@ async fn drained_follower_is_not_finished_on_its_old_generation() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-11
 #[apply(all_engines)]
 #[tokio::test]
 async fn streak_in_a_route_lane_respects_source_lanes() {
@@ -107,7 +105,6 @@ async fn streak_in_a_route_lane_respects_source_lanes() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-11, QCL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn streak_ends_at_another_queue_class() {

@@ -38,7 +38,6 @@ async fn family(fixture: &Fixture) -> (WorkItemId, [WorkItemId; 3]) {
     (parent, [first, middle, last])
 }
 
-// CHD-4, CLM-3, COA-1, COA-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn successor_takes_the_place_of_its_predecessor_in_every_lane() {
@@ -82,7 +81,6 @@ async fn successor_takes_the_place_of_its_predecessor_in_every_lane() {
     assert!(findings.contains("every event has a run") && findings.contains("ok counters"), "{findings}");
 }
 
-// CHD-4, CLM-11
 #[apply(all_engines)]
 #[tokio::test]
 async fn streak_ends_with_a_run_that_continues() {
@@ -103,7 +101,6 @@ async fn streak_ends_with_a_run_that_continues() {
     assert_settled(&fixture).await;
 }
 
-// CHD-4, CHD-2, RUN-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn parent_and_waiters_get_the_end_of_the_last_run() {
@@ -134,7 +131,6 @@ async fn parent_and_waiters_get_the_end_of_the_last_run() {
     assert_settled(&fixture).await;
 }
 
-// CHD-4, CAN-1, CAN-2, CAN-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn cancellation_of_any_predecessor_or_the_parent_reaches_the_last_run() {
@@ -162,7 +158,6 @@ async fn cancellation_of_any_predecessor_or_the_parent_reaches_the_last_run() {
     assert_settled(&fixture).await;
 }
 
-// CHD-4, CAN-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn cancellation_reaches_a_successor_of_its_own_transaction() {
@@ -181,7 +176,6 @@ async fn cancellation_reaches_a_successor_of_its_own_transaction() {
     assert_eq!(fixture.state(next).await, WorkState::Done);
 }
 
-// CHD-4, STP-7, RPL-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_a_parent_goes_on_from_the_successor_that_has_failed() {
@@ -207,7 +201,6 @@ async fn replay_of_a_parent_goes_on_from_the_successor_that_has_failed() {
     assert_settled(&fixture).await;
 }
 
-// CHD-4, RET-1, RET-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn first_and_last_run_outlast_those_in_between() {
@@ -225,7 +218,7 @@ async fn first_and_last_run_outlast_those_in_between() {
     fixture.assert_counters_match().await;
 }
 
-// CHD-2
+/// Continuing as a successor does not reset the count of a family's unfinished descendants.
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_unfinished_children_count_against_their_chain() {
@@ -245,7 +238,6 @@ async fn only_unfinished_children_count_against_their_chain() {
     assert_settled(&fixture).await;
 }
 
-// CAN-3, CHD-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_a_failed_successor_stays_in_its_chain() {
@@ -261,7 +253,6 @@ async fn replay_of_a_failed_successor_stays_in_its_chain() {
     assert_settled(&fixture).await;
 }
 
-// CAN-3, RET-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn cancellation_reaches_the_descendants_of_a_deleted_run() {

@@ -25,7 +25,6 @@ async fn corrupt(fixture: &Fixture, statements: &[&str]) {
     raw.close().await;
 }
 
-// CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn sweep_leaves_healthy_lanes_unchanged() {
@@ -51,7 +50,6 @@ async fn sweep_leaves_healthy_lanes_unchanged() {
     assert_eq!(fixture.store.queries().stats().await.unwrap(), before);
 }
 
-// CLM-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn sweep_restores_missing_head() {
@@ -77,7 +75,7 @@ async fn sweep_restores_missing_head() {
     }
 }
 
-// CLM-3: an item that heads one lane and waits in another must become ready once the other is free.
+/// An item that heads one lane and waits in another must become ready once the other is free.
 #[apply(all_engines)]
 #[tokio::test]
 async fn sweep_recounts_blockers() {
@@ -90,7 +88,6 @@ async fn sweep_recounts_blockers() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn sweep_is_bounded_and_wraps_around() {
@@ -108,7 +105,7 @@ async fn sweep_is_bounded_and_wraps_around() {
     assert_eq!(cursor, SweepCursor::default());
 }
 
-// CLM-3: a blocked row with zero blockers makes its predecessor's finish fail until a sweep repairs it.
+/// A blocked row with zero blockers makes its predecessor's finish fail until a sweep repairs it.
 #[apply(all_engines)]
 #[tokio::test]
 async fn corrupt_blocker_count_affects_only_its_lane() {

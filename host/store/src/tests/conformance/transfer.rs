@@ -60,7 +60,6 @@ fn assert_fails<T>(result: Result<T, impl ToString>, reason: &str) {
     assert!(error.contains(reason), "{error}");
 }
 
-// MOV-1, MOV-2
 #[apply(server_engines)]
 #[tokio::test]
 async fn every_table_is_moved_and_new_rows_follow_the_old() {
@@ -105,7 +104,7 @@ async fn every_table_is_moved_and_new_rows_follow_the_old() {
     store.assert_counters_match().await;
 }
 
-// MOV-2, MOV-3, MOV-4
+/// No host starts on the target until the move has succeeded.
 #[apply(server_engines)]
 #[tokio::test]
 async fn interrupted_move_keeps_hosts_out_and_is_repeated() {
@@ -151,7 +150,7 @@ async fn interrupted_move_keeps_hosts_out_and_is_repeated() {
     assert_eq!(row_counts(&fixture).await["event"], 9);
 }
 
-// MOV-2, MOV-3
+/// A move succeeds only after it has read back the rows that it copied, and has found the same values and no others.
 #[apply(server_engines)]
 #[tokio::test]
 async fn interference_fails_the_move() {
@@ -177,7 +176,6 @@ async fn interference_fails_the_move() {
     }
 }
 
-// MOV-2
 #[apply(server_engines)]
 #[tokio::test]
 async fn database_of_another_deployment_is_not_touched() {
@@ -188,7 +186,9 @@ async fn database_of_another_deployment_is_not_touched() {
     assert_eq!(other.claim(2).await.len(), 1);
 }
 
-// MOV-4
+/// A host with the source's data directory refuses an empty database, and refuses an unused copy that was made before
+/// the SQLite store was last started. `forebay shard resize` refuses them too, and does not count as a use of the
+/// target.
 #[apply(server_engines)]
 #[tokio::test]
 async fn host_does_not_leave_its_sqlite_store_behind() {
@@ -218,7 +218,8 @@ async fn host_does_not_leave_its_sqlite_store_behind() {
     unrelated.reopen().await;
 }
 
-// MOV-4
+/// Before any host can use the target, the source is closed to hosts and to moves to other databases, until the
+/// operator deletes its file `moved`.
 #[apply(server_engines)]
 #[tokio::test]
 async fn move_keeps_hosts_and_other_moves_from_its_source() {
@@ -230,7 +231,6 @@ async fn move_keeps_hosts_and_other_moves_from_its_source() {
     assert_fails(Store::open(fixture.options.clone(), Env::system()).await, "has moved");
 }
 
-// MOV-2
 #[apply(server_engines)]
 #[tokio::test]
 async fn older_copy_of_the_source_does_not_overwrite_a_finished_move() {

@@ -51,7 +51,6 @@ where
     (results.into_iter().map(Option::unwrap).collect(), retries)
 }
 
-// MAT-5, ADM-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn unstorable_webhook_does_not_fail_its_group() {
@@ -102,7 +101,7 @@ async fn unstorable_webhook_does_not_fail_its_group() {
     fixture.assert_counters_match().await;
 }
 
-// GST-4: the caller keeps its lease and can finish the item with another disposition.
+/// The caller keeps its lease and can finish the item with another disposition.
 #[apply(all_engines)]
 #[tokio::test]
 async fn unstorable_finish_does_not_fail_its_group() {
@@ -160,7 +159,6 @@ async fn unstorable_finish_does_not_fail_its_group() {
     fixture.assert_counters_match().await;
 }
 
-// TL-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn panic_rolls_back_transaction_and_store_recovers() {

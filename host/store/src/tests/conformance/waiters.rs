@@ -26,7 +26,6 @@ async fn wait_during(fixture: &Fixture, run: WorkItemId, action: impl Future) ->
     tokio::join!(fixture.store.runs().wait_for_response(run), act).0.unwrap()
 }
 
-// ANS-1, RUN-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn response_wakes_only_those_who_wait_for_it() {
@@ -51,7 +50,6 @@ async fn response_wakes_only_those_who_wait_for_it() {
     assert_eq!(store.runs().wait_for_response(WorkItemId::from_bytes([9; 16])).await.unwrap(), None);
 }
 
-// ANS-2, RUN-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn every_end_wakes_the_waiters() {
@@ -76,7 +74,6 @@ async fn every_end_wakes_the_waiters() {
     assert_eq!(wait_during(&fixture, active, drain).await, None);
 }
 
-// ANS-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn commit_of_another_host_is_found_by_polling() {
@@ -90,7 +87,6 @@ async fn commit_of_another_host_is_found_by_polling() {
     assert_eq!(wait_during(&fixture, item.id, respond).await, Some(RunResponse::Loaded(response("hello"))));
 }
 
-// ANS-1
 #[tokio::test]
 async fn response_that_was_not_synced_is_not_returned() {
     let fixture = Fixture::new().await;
@@ -113,7 +109,6 @@ async fn response_that_was_not_synced_is_not_returned() {
     assert!(wait.await.is_err());
 }
 
-// RUN-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn reused_key_can_be_refused() {
@@ -133,7 +128,6 @@ async fn reused_key_can_be_refused() {
     fixture.assert_counters_match().await;
 }
 
-// SIG-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn callback_is_verified_and_follows_replays() {
@@ -153,7 +147,6 @@ async fn callback_is_verified_and_follows_replays() {
     assert_eq!(state().await, WorkState::Done);
 }
 
-// SIG-4
 #[apply(all_engines)]
 #[tokio::test]
 async fn callback_is_gone_once_a_replay_starts_over() {

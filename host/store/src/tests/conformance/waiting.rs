@@ -16,7 +16,7 @@ use crate::queue::contention::Attempt;
 use crate::queue::enqueue::EncodedWebhook;
 use crate::queue::materialize;
 
-// SLP-1
+/// A sleep is an entry on the timeline.
 #[apply(all_engines)]
 #[tokio::test]
 async fn sleep_is_a_timer_that_can_race_a_request() {
@@ -41,7 +41,6 @@ async fn sleep_is_a_timer_that_can_race_a_request() {
     assert_settled(&fixture).await;
 }
 
-// SLP-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn operator_cannot_end_a_sleep_early() {
@@ -55,7 +54,6 @@ async fn operator_cannot_end_a_sleep_early() {
     assert_eq!(fixture.state(id).await, WorkState::Waiting);
 }
 
-// SLP-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn host_with_a_fast_clock_cannot_end_a_sleep_early() {
@@ -66,7 +64,6 @@ async fn host_with_a_fast_clock_cannot_end_a_sleep_early() {
     assert_eq!(admit(&fixture, acquire(&fixture, 0).await, timer, 1).await, Admission::NotDue);
 }
 
-// SIG-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn signals_and_waits_are_served_in_order() {
@@ -111,7 +108,6 @@ async fn race_signals(mut run: Execution<'_>, withdraws_loser: bool) -> Option<S
     Some(bodies.join(" "))
 }
 
-// SIG-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn signals_for_different_waits_complete_in_the_order_of_their_arrival() {
@@ -133,7 +129,7 @@ async fn signals_for_different_waits_complete_in_the_order_of_their_arrival() {
     assert_settled(&fixture).await;
 }
 
-// SIG-1
+/// A signal is addressed by tenant, pack, name and key, and is consumed by at most one wait.
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_reaches_only_its_address_and_only_once() {
@@ -166,7 +162,6 @@ async fn signal_reaches_only_its_address_and_only_once() {
     assert!(findings.contains("every event has a run"), "{findings}");
 }
 
-// SIG-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn signals_meet_the_waits_of_their_own_commit() {
@@ -181,7 +176,6 @@ async fn signals_meet_the_waits_of_their_own_commit() {
     assert_settled(&fixture).await;
 }
 
-// SIG-2
 #[apply(all_engines)]
 #[tokio::test]
 async fn early_signal_is_kept_until_it_expires() {
@@ -198,7 +192,8 @@ async fn early_signal_is_kept_until_it_expires() {
     fixture.assert_counters_match().await;
 }
 
-// SIG-2, TEN-4
+/// A signal that arrives before its wait is kept for the runs that began before it or within seven days after it, and
+/// for their descendants. Retention spares it while such an execution of its tenant and pack is unfinished.
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_is_kept_for_a_run_that_comes_to_its_wait_late() {
@@ -230,7 +225,8 @@ async fn signal_is_kept_for_a_run_that_comes_to_its_wait_late() {
     assert_eq!(raw.count("SELECT count(*) FROM signal_event WHERE is_consumed = 0").await, 0);
 }
 
-// SIG-3
+/// If a signal and a timeout compete, exactly one of them ends the wait. A signal that loses to the timeout stays
+/// available.
 #[apply(all_engines)]
 #[tokio::test]
 async fn either_the_signal_or_the_timeout_ends_a_wait() {
@@ -257,7 +253,6 @@ async fn either_the_signal_or_the_timeout_ends_a_wait() {
     assert_settled(&fixture).await;
 }
 
-// SIG-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_after_the_timeout_is_left_to_the_next_wait_even_if_the_timer_is_late() {
@@ -280,7 +275,7 @@ async fn lost_race(fixture: &Fixture, lease: ShardLease, key: &str) -> WorkItemI
     id
 }
 
-// SIG-3
+/// A signal stays available if its wait is withdrawn, or its execution is done without having received it.
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_that_a_run_never_receives_goes_to_the_next_wait() {
@@ -308,7 +303,6 @@ async fn signal_that_a_run_never_receives_goes_to_the_next_wait() {
     assert_settled(&fixture).await;
 }
 
-// SIG-1, SIG-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_that_a_run_has_received_stays_consumed() {
@@ -319,7 +313,6 @@ async fn signal_that_a_run_has_received_stays_consumed() {
     assert_eq!(outcomes(&fixture, run_with(&fixture, [wait_for("a")]).await).await, [OPEN]);
 }
 
-// SIG-1, SIG-3, STP-13
 #[apply(all_engines)]
 #[tokio::test]
 async fn signal_passes_the_waits_of_an_ended_run() {
@@ -336,7 +329,6 @@ async fn signal_passes_the_waits_of_an_ended_run() {
     assert_settled(&fixture).await;
 }
 
-// SIG-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn timer_that_was_locked_when_its_wait_ended_does_not_outlast_the_run() {
@@ -354,7 +346,6 @@ async fn timer_that_was_locked_when_its_wait_ended_does_not_outlast_the_run() {
     assert_settled(&fixture).await;
 }
 
-// SIG-1, SIG-3
 #[apply(server_engines)]
 #[tokio::test]
 async fn hosts_race_signals_against_waits_and_timeouts() {
@@ -394,7 +385,6 @@ async fn hosts_race_signals_against_waits_and_timeouts() {
     assert_settled(&fixture).await;
 }
 
-// SIG-2
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cost_of_a_signal_does_not_depend_on_the_waiting_runs() {
@@ -423,7 +413,6 @@ async fn cost_of_a_signal_does_not_depend_on_the_waiting_runs() {
     assert!(many_statements == few_statements && many <= few + few / 20 + 8, "{costs:?}");
 }
 
-// STP-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn flow_that_only_sends_requests_executes_no_statement_for_other_steps() {
@@ -441,7 +430,6 @@ async fn flow_that_only_sends_requests_executes_no_statement_for_other_steps() {
     }
 }
 
-// SIG-2, RET-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn retention_deletes_signals_but_not_a_waiting_run() {
@@ -465,7 +453,7 @@ async fn retention_deletes_signals_but_not_a_waiting_run() {
     }
 }
 
-// REW-8
+/// No wait times out during a hold.
 #[tokio::test]
 async fn wait_takes_a_signal_after_its_timeout_during_a_hold() {
     let fixture = start().await;

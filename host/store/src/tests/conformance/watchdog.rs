@@ -12,7 +12,6 @@ async fn queue_ends(fixture: &Fixture) -> Vec<(WorkItemId, Option<Timestamp>)> {
     ends
 }
 
-// OBS-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn scans_page_through_unfinished_messages() {
@@ -31,7 +30,6 @@ async fn scans_page_through_unfinished_messages() {
     assert_eq!(fixture.store.watchdog().version_for_reads().await.unwrap(), overview.version);
 }
 
-// TL-12
 #[apply(all_engines)]
 #[tokio::test]
 async fn requeue_spares_a_message_that_has_changed() {
@@ -46,7 +44,6 @@ async fn requeue_spares_a_message_that_has_changed() {
     }
 }
 
-// OBS-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_is_found_although_its_counter_names_another_state() {
@@ -57,7 +54,6 @@ async fn run_is_found_although_its_counter_names_another_state() {
     assert_eq!(queue_ends(&fixture).await, [(id, None)]);
 }
 
-// OBS-9, OBS-10
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_a_run_without_open_steps_is_resumed() {
@@ -81,7 +77,6 @@ async fn only_a_run_without_open_steps_is_resumed() {
     fixture.assert_counters_match().await;
 }
 
-// TL-12
 #[apply(all_engines)]
 #[tokio::test]
 async fn waits_from_a_clock_that_was_ahead_are_shortened() {
@@ -106,7 +101,6 @@ async fn waits_from_a_clock_that_was_ahead_are_shortened() {
     assert_eq!(queue_ends(&fixture).await, expected);
 }
 
-// TL-12
 #[apply(server_engines)]
 #[tokio::test]
 async fn retry_of_a_host_whose_clock_is_ahead_is_measured_on_the_database_clock() {
@@ -125,7 +119,6 @@ async fn retry_of_a_host_whose_clock_is_ahead_is_measured_on_the_database_clock(
     assert_eq!(ids(&fixture.claim(1).await), [id]);
 }
 
-// CLM-13
 #[apply(all_engines)]
 #[tokio::test]
 async fn only_a_host_that_cannot_have_peers_ends_the_leases_it_finds() {
@@ -140,7 +133,6 @@ async fn only_a_host_that_cannot_have_peers_ends_the_leases_it_finds() {
     assert_eq!(fixture.finish(&item, done(vec![])).await == FinishOutcome::NotRecorded, is_alone);
 }
 
-// OBS-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn recorded_ticks_are_paged_by_schedule() {
@@ -155,7 +147,6 @@ async fn recorded_ticks_are_paged_by_schedule() {
     assert_eq!(fixture.store.watchdog().last_ticks(Some(&cursor)).await.unwrap(), []);
 }
 
-// OBS-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn page_of_ticks_can_end_within_a_tenant() {
@@ -172,7 +163,6 @@ async fn page_of_ticks_can_end_within_a_tenant() {
     assert_eq!((first.len(), second), (256, vec![LastTick { cursor: tick(256).0, tick: START }]));
 }
 
-// OBS-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn page_of_waiting_runs_can_end_between_equal_positions() {

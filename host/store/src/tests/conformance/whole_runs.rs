@@ -56,7 +56,6 @@ async fn replay_target(fixture: &Fixture, id: WorkItemId) -> WorkItemId {
     fixture.store.runs().replay_targets(&[id]).await.unwrap()[&id]
 }
 
-// RUN-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_keeps_its_id_across_successors_and_replays() {
@@ -97,7 +96,6 @@ async fn run_keeps_its_id_across_successors_and_replays() {
     assert_eq!(list(&fixture, &RunFilter { flow: "job".parse().ok(), ..RunFilter::default() }).await, []);
 }
 
-// RUN-5, RPL-1
 #[apply(all_engines)]
 #[tokio::test]
 async fn repeated_replay_of_a_run_does_not_start_it_over() {
@@ -115,7 +113,6 @@ async fn repeated_replay_of_a_run_does_not_start_it_over() {
     assert_eq!(replay_target(&fixture, replay).await, replay);
 }
 
-// RUN-5, RUN-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_a_run_that_has_succeeded_is_another_run() {
@@ -136,7 +133,6 @@ async fn replay_of_a_run_that_has_succeeded_is_another_run() {
     assert_eq!(list(&fixture, &RunFilter::default()).await, runs);
 }
 
-// RUN-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_that_continues_between_pages_is_listed_once() {
@@ -167,7 +163,6 @@ async fn run_that_continues_between_pages_is_listed_once() {
     }
 }
 
-// RUN-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_that_continues_between_pages_is_listed_once() {
@@ -182,7 +177,6 @@ async fn replay_that_continues_between_pages_is_listed_once() {
     assert_eq!(listed, [newer, older]);
 }
 
-// RUN-7
 #[apply(server_dialects)]
 #[tokio::test]
 async fn run_whose_continuation_commits_late_is_listed_once() {
@@ -205,7 +199,6 @@ async fn run_whose_continuation_commits_late_is_listed_once() {
     }
 }
 
-// RUN-7
 #[apply(server_dialects)]
 #[tokio::test]
 async fn runs_that_continue_on_hosts_with_different_clocks_are_listed_once() {
@@ -237,7 +230,6 @@ async fn runs_that_continue_on_hosts_with_different_clocks_are_listed_once() {
     }
 }
 
-// RUN-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_says_what_it_waits_for() {
@@ -265,7 +257,8 @@ async fn run_says_what_it_waits_for() {
     assert_eq!(list(&fixture, &RunFilter::default()).await.len(), 7, "a child is a run, and a signal is none");
 }
 
-// RUN-5, RET-6
+/// A run's last execution, with its status and tags, is kept while the run has such a descendant, or an execution
+/// between the first and the last.
 #[apply(all_engines)]
 #[tokio::test]
 async fn run_has_its_status_while_an_earlier_execution_is_kept() {
@@ -296,7 +289,6 @@ async fn run_has_its_status_while_an_earlier_execution_is_kept() {
     assert!(fixture.store.queries().work_item(first).await.unwrap().is_none());
 }
 
-// RUN-5, RET-6
 #[apply(all_engines)]
 #[tokio::test]
 async fn latest_execution_outlasts_those_in_between() {
@@ -314,7 +306,6 @@ async fn latest_execution_outlasts_those_in_between() {
     }
 }
 
-// RUN-5
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cost_of_finding_a_run_is_independent_of_its_length() {

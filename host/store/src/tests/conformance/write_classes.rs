@@ -36,7 +36,7 @@ async fn with_maintenance_stuck<T>(store: &Store, during: impl Future<Output = T
     output
 }
 
-// WRK-1, WRK-2
+/// Leases, outcomes and the feed have queues, and on a server connections, that queries and retention cannot use.
 #[apply(all_engines)]
 #[tokio::test]
 async fn queries_and_maintenance_cannot_starve_delivery() {
@@ -55,7 +55,6 @@ async fn queries_and_maintenance_cannot_starve_delivery() {
     if store.is_shared() { with_maintenance_stuck(store, deliver).await } else { deliver.await }
 }
 
-// WRK-2
 #[apply(server_engines)]
 #[tokio::test]
 async fn second_finish_commits_while_the_first_is_blocked() {
@@ -80,7 +79,7 @@ async fn second_finish_commits_while_the_first_is_blocked() {
     assert_eq!(fixture.store.attempts_and_conflicts().1, 0);
 }
 
-// MAT-5
+/// Conflict resolution does a bounded amount of work.
 #[apply(server_engines)]
 #[tokio::test]
 async fn lasting_conflict_fails_only_its_own_request() {
@@ -107,7 +106,7 @@ async fn lasting_conflict_fails_only_its_own_request() {
     assert_eq!(store.attempts_and_conflicts().1, 10);
 }
 
-// TL-7: an owner freezes between its read and its commit.
+/// An owner freezes between its read and its commit.
 #[apply(server_engines)]
 #[tokio::test]
 async fn frozen_owner_neither_blocks_a_takeover_nor_commits_after_it() {
@@ -127,7 +126,7 @@ async fn frozen_owner_neither_blocks_a_takeover_nor_commits_after_it() {
     assert!(matches!(tx.connection.commit().await, Err(CommitError::BeforeCommit(_))));
 }
 
-// TL-7: the heartbeat's queries must not send the renewal ahead of the commit.
+/// The heartbeat's queries must not send the renewal ahead of the commit.
 #[apply(server_engines)]
 #[tokio::test]
 async fn mixed_group_locks_no_shard_before_its_commit() {
@@ -150,7 +149,6 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     assert!(matches!(tx.connection.commit().await, Err(CommitError::BeforeCommit(_))));
 }
 
-// STA-1
 #[apply(server_engines)]
 #[tokio::test]
 async fn counter_stripes_are_private_and_folded_at_startup() {
@@ -169,7 +167,6 @@ async fn counter_stripes_are_private_and_folded_at_startup() {
     first.assert_counters_match().await;
 }
 
-// OBS-1
 #[tokio::test]
 async fn gauges_show_busy_connections_and_waiting_requests() {
     let recorder = PrometheusBuilder::new().build_recorder();
@@ -194,7 +191,8 @@ async fn gauges_show_busy_connections_and_waiting_requests() {
     assert_gauge("queue_bytes 0");
 }
 
-// DRR-5
+/// Each shard's longest discovery delay and service gap per minute are stored in SQL for seven days, together with the
+/// load of the host and of the tenant.
 #[apply(all_engines)]
 #[tokio::test]
 async fn service_windows_are_listed_by_gap_and_kept_for_a_week() {

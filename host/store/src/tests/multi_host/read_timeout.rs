@@ -2,7 +2,6 @@
 
 use super::*;
 
-// TL-3, TL-7
 #[apply(server_engines)]
 #[tokio::test]
 async fn stalled_read_times_out_and_discards_connection() {

@@ -68,7 +68,6 @@ async fn compare(fixture: &Fixture, lanes: &[(i64, &str)]) {
     }
 }
 
-// CLM-9
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn derived_table_costs_no_more_than_a_subquery_in_the_join() {

@@ -52,7 +52,7 @@ fn sign(url: &str, headers: &[(&str, &str)], body: SignedBody<'_>) -> Result<Hea
     signer.sign(&mut hop, &mut headers, body).map(|()| headers).map_err(|error| error.to_string())
 }
 
-// CRD-16
+/// The signature covers the method, URL, final headers and body.
 #[test]
 fn signatures_equal_those_of_botocore() {
     for line in include_str!("botocore.jsonl").lines() {
@@ -67,7 +67,7 @@ fn signatures_equal_those_of_botocore() {
     }
 }
 
-// CRD-16, CRD-17
+/// A guest cannot choose the host, region, service or time of a signature.
 #[test]
 fn placeholders_do_not_affect_the_signature() {
     let placeholders = [
@@ -85,7 +85,7 @@ fn placeholders_do_not_affect_the_signature() {
     assert_eq!(sign(&presigned, &placeholders, SignedBody::Bytes(b"a")), Ok(HeaderMap::new()));
 }
 
-// CRD-16
+/// The body is left out only if it streams to S3, or if the step or the service declares it unsigned.
 #[test]
 fn streamed_bodies_are_hashed_or_declared_unsigned() {
     let digest = ring::digest::digest(&ring::digest::SHA256, b"a").as_ref().try_into().unwrap();
@@ -115,7 +115,6 @@ fn what_cannot_be_signed_is_an_error() {
     assert!(specs.into_iter().all(|spec| key(spec).is_err()));
 }
 
-// CRD-16
 #[test]
 fn scope_is_read_from_the_host_name() {
     for (host, expected) in [

@@ -216,7 +216,7 @@ impl World {
     }
 }
 
-// APP-1, APP-2, APP-5
+/// The account and the API URL in a token response are kept, and that URL becomes the tenant's base URL.
 #[tokio::test]
 async fn link_connects_a_tenant_across_hosts() {
     let mut world = World::new().await;
@@ -243,7 +243,8 @@ async fn link_connects_a_tenant_across_hosts() {
     assert!(world.hosts[1].resources.list(LINK_KIND).is_empty());
 }
 
-// APP-1
+/// An app's client is stored once, and a connection stores only its grant. One change of the app reaches all its
+/// connections.
 #[tokio::test]
 async fn rotation_reaches_connections_and_webhooks() {
     let mut world = World::new().await;
@@ -267,7 +268,8 @@ async fn rotation_reaches_connections_and_webhooks() {
     assert!(status.contains(RETURN_URL) && !status.contains("second") && !status.contains("signing"), "{status}");
 }
 
-// APP-1
+/// A change of an app that would end its connections is refused unless it is forced, and a forced one shows in their
+/// status.
 #[tokio::test]
 async fn app_with_connections_keeps_its_client() {
     let world = World::new().await;
@@ -287,7 +289,8 @@ async fn app_with_connections_keeps_its_client() {
     assert_eq!(world.request("ada").await, "https://eu.crm.example/v3 Bearer a1");
 }
 
-// APP-2
+/// A link can be opened once, within ten minutes, on any host. A prefetch does not open it. A request without a link's
+/// secrets writes nothing.
 #[tokio::test]
 async fn link_is_opened_once_in_time_and_only_by_a_navigation() {
     let world = World::new().await;
@@ -313,7 +316,6 @@ async fn link_is_opened_once_in_time_and_only_by_a_navigation() {
     assert!(world.hosts[0].resources.list(LINK_KIND).is_empty());
 }
 
-// APP-2
 #[tokio::test]
 async fn origin_defaults_to_that_of_the_return_url() {
     let world = World::new().await;
@@ -333,7 +335,7 @@ async fn origin_defaults_to_that_of_the_return_url() {
     assert!(matches!(world.link_with("ada", json!({})).await, Err(TenantError::Invalid(_))));
 }
 
-// APP-2
+/// Unless a link's origin is `*`, a browser that comes from elsewhere does not open it.
 #[tokio::test]
 async fn link_with_an_origin_cannot_be_passed_on() {
     let world = World::new().await;
@@ -351,7 +353,6 @@ async fn link_with_an_origin_cannot_be_passed_on() {
     assert_eq!(world.send(0, Request::get(&link).header("referer", "https://app.example/a?b")).await.status(), 303);
 }
 
-// APP-2
 #[tokio::test]
 async fn new_links_displace_unopened_ones_first() {
     let world = World::new().await;
@@ -363,7 +364,8 @@ async fn new_links_displace_unopened_ones_first() {
     assert_eq!(world.consent(&tab, &tokens("a1", "1")).await, "connected");
 }
 
-// APP-3, CRD-5
+/// An OAuth2 callback works once, for the credential and tenant of its link, and only in the browser that opened the
+/// link.
 #[tokio::test]
 async fn callback_needs_its_state_and_browser_and_exchanges_a_code_once() {
     let world = World::new().await;
@@ -401,7 +403,6 @@ async fn callback_needs_its_state_and_browser_and_exchanges_a_code_once() {
     assert_eq!(world.provider.received.len(), 1);
 }
 
-// APP-2, CRD-5
 #[tokio::test]
 async fn shared_credential_gets_a_grant_whose_token_never_expires() {
     let mut world = World::new().await;
@@ -413,7 +414,6 @@ async fn shared_credential_gets_a_grant_whose_token_never_expires() {
     assert_eq!((world.provider.received.len(), world.owner("1").await.as_str()), (1, ""));
 }
 
-// APP-3
 #[tokio::test]
 async fn two_tabs_finish_in_any_order() {
     let world = World::new().await;
@@ -426,7 +426,7 @@ async fn two_tabs_finish_in_any_order() {
     }
 }
 
-// APP-3, APP-5, APP-6
+/// A failed or refused callback leaves the credential as it was.
 #[tokio::test]
 async fn failed_reconnection_leaves_the_old_grant() {
     let world = World::new().await;
@@ -478,7 +478,6 @@ async fn failed_reconnection_leaves_the_old_grant() {
     assert_eq!(world.request("ada").await, "https://eu.crm.example/v3 Bearer a1");
 }
 
-// APP-3
 #[tokio::test]
 async fn reconnecting_ends_a_revocation_and_keeps_a_working_refresh_token() {
     let mut world = World::new().await;
@@ -498,7 +497,6 @@ async fn reconnecting_ends_a_revocation_and_keeps_a_working_refresh_token() {
     assert_eq!(world.last_form()["refresh_token"], "refresh-a2");
 }
 
-// APP-3
 #[tokio::test]
 async fn link_does_not_outlive_its_tenant() {
     let world = World::new().await;
@@ -541,7 +539,8 @@ async fn link_does_not_outlive_its_tenant() {
     assert_eq!(world.owner("1").await, "");
 }
 
-// APP-4
+/// The host redirects a browser only to a URL that an operator has set. A return URL must equal one that the app lists,
+/// apart from its query.
 #[tokio::test]
 async fn return_url_must_be_listed() {
     let world = World::new().await;
@@ -568,7 +567,8 @@ async fn return_url_must_be_listed() {
     assert_eq!(world.version().await, version);
 }
 
-// APP-4, APP-6, APP-8
+/// Only the provider or an admin of all tenants can name the account. By changing a credential, a tenant can redirect
+/// neither a shared destination nor the secrets of an operator's credential.
 #[tokio::test]
 async fn tenant_cannot_claim_an_account_or_redirect_anything() {
     let mut world = World::new().await;
@@ -610,7 +610,6 @@ async fn tenant_cannot_claim_an_account_or_redirect_anything() {
     assert!(world.request("bob").await.contains("only an operator"));
 }
 
-// APP-8
 #[tokio::test]
 async fn tenant_may_only_rotate_what_an_operator_has_set() {
     let world = World::new().await;
@@ -622,7 +621,8 @@ async fn tenant_may_only_rotate_what_an_operator_has_set() {
     }
 }
 
-// APP-8
+/// If a tenant replaces an operator's credential, or an operator a tenant's, nothing of the old credential remains, and
+/// its links fail.
 #[tokio::test]
 async fn nothing_passes_between_the_credentials_of_an_operator_and_a_tenant() {
     let mut world = World::new().await;
@@ -656,7 +656,6 @@ async fn nothing_passes_between_the_credentials_of_an_operator_and_a_tenant() {
     }
 }
 
-// APP-1
 #[tokio::test]
 async fn replacing_an_app_keeps_the_webhook_secrets_of_its_client() {
     let world = World::new().await;
@@ -682,7 +681,9 @@ async fn replacing_an_app_keeps_the_webhook_secrets_of_its_client() {
     assert_eq!(verifier().await, "client_secret first");
 }
 
-// CRD-12
+/// An OAuth2 token that cannot be refreshed also needs authorization once a host has seen it rejected several times
+/// with no success in between. That lasts until a request succeeds or the grant is replaced. Its requests are not
+/// postponed meanwhile.
 #[tokio::test]
 async fn rejected_token_that_cannot_be_refreshed_is_reported_but_still_sent() {
     use ConnectionStatus::{Ready, Rejected};
@@ -719,7 +720,7 @@ async fn rejected_token_that_cannot_be_refreshed_is_reported_but_still_sent() {
     assert_eq!((state_after("ada", &[]).await, world.connection("ada").await.error), (Ready, None));
 }
 
-// APP-6
+/// An account belongs to at most one tenant per app, until its connection is removed.
 #[tokio::test]
 async fn account_has_one_tenant_until_it_is_released() {
     let world = World::new().await;
@@ -748,7 +749,8 @@ async fn account_has_one_tenant_until_it_is_released() {
     assert_eq!([world.owner("1").await, world.owner("2").await], [loser, ""]);
 }
 
-// APP-5
+/// An API URL that is outside the allowed hosts is never used. The host reports it, and keeps the new tokens and the
+/// old URL.
 #[tokio::test]
 async fn refresh_moves_the_api_url_only_within_the_allowed_hosts() {
     let mut world = World::new().await;
@@ -774,7 +776,6 @@ async fn refresh_moves_the_api_url_only_within_the_allowed_hosts() {
     }
 }
 
-// APP-1, APP-5
 #[tokio::test]
 async fn api_url_follows_changes_of_the_client() {
     let world = World::new().await;
@@ -791,7 +792,6 @@ async fn api_url_follows_changes_of_the_client() {
     }
 }
 
-// APP-5
 #[tokio::test]
 async fn client_credentials_reveal_the_api_url() {
     let world = World::new().await;
@@ -811,7 +811,6 @@ async fn client_credentials_reveal_the_api_url() {
     assert!(world.put("bob", import, OPERATOR).await.unwrap_err().to_string().contains("port 443"));
 }
 
-// APP-7
 #[tokio::test]
 async fn variables_select_the_customers_endpoints() {
     let mut world = World::new().await;
@@ -853,7 +852,6 @@ async fn variables_select_the_customers_endpoints() {
     assert_eq!(world.owner("acme.crm.example").await, "ada");
 }
 
-// REW-9
 #[tokio::test]
 async fn rewind_ends_the_links_from_before_it() {
     let world = World::new().await;

@@ -81,7 +81,7 @@ impl Endpoint {
     }
 }
 
-// SHR-8
+/// Options that are already stored are checked against the bounds again when they are expanded.
 #[tokio::test]
 async fn stored_options_are_bounded_when_they_are_used() {
     let endpoint = Endpoint::issuing_tokens().await;
@@ -109,7 +109,6 @@ async fn stored_options_are_bounded_when_they_are_used() {
     assert!(authorize_url(&spec, &pending()).is_err());
 }
 
-// SHR-8
 #[tokio::test]
 async fn response_with_many_values_is_not_decoded() {
     let body = json!({"access_token": "a", "token": "a", "repositories": vec![json!({"id": 1}); 5_000]}).to_string();
@@ -120,7 +119,7 @@ async fn response_with_many_values_is_not_decoded() {
     assert_eq!(endpoint.exchange(&app, Grant::Installation("7")).await.unwrap().access, "a");
 }
 
-// CRD-10
+/// An option replaces the default of the same name, so no parameter is sent twice.
 #[tokio::test]
 async fn options_replace_the_parameters_of_a_token_request() {
     let mut endpoint = Endpoint::issuing_tokens().await;
@@ -161,7 +160,6 @@ async fn options_replace_the_parameters_of_a_token_request() {
     }
 }
 
-// CRD-10
 #[tokio::test]
 async fn refreshes_have_their_own_endpoint_and_parameters() {
     let mut endpoint = Endpoint::issuing_tokens().await;
@@ -182,7 +180,6 @@ async fn refreshes_have_their_own_endpoint_and_parameters() {
     }
 }
 
-// CRD-5, CRD-10
 #[tokio::test]
 async fn pkce_and_the_parameters_of_consent_are_options() {
     let (mut endpoint, pending, query) = (Endpoint::issuing_tokens().await, pending(), BTreeMap::new());
@@ -214,7 +211,6 @@ async fn pkce_and_the_parameters_of_consent_are_options() {
     }
 }
 
-// CRD-10
 #[test]
 fn tokens_are_found_in_any_encoding_and_place() {
     let read = |options: Value, body: &str, grant| {
@@ -239,7 +235,6 @@ fn tokens_are_found_in_any_encoding_and_place() {
     assert_eq!(read(nested(), plain, Grant::RefreshToken("r")).as_deref(), Some("a r 9"));
 }
 
-// CRD-10, CRD-12
 #[test]
 fn unrelated_members_do_not_hide_tokens() {
     let deep = format!(r#""x":{}{}"#, "[".repeat(200), "]".repeat(200));
@@ -258,7 +253,6 @@ fn unrelated_members_do_not_hide_tokens() {
     }
 }
 
-// CRD-10, CRD-12
 #[test]
 fn unusable_refresh_token_counts_as_absent() {
     for (member, expected) in [
@@ -279,7 +273,7 @@ fn unusable_refresh_token_counts_as_absent() {
     }
 }
 
-// CRD-11
+/// A lifetime of zero or less means that the token has expired.
 #[test]
 fn expiry_is_read_in_any_form() {
     let jwt = format!("e30.{}.c2ln", BASE64URL_NOPAD.encode(br#"{"exp":1700000060}"#));
@@ -325,7 +319,6 @@ fn expiry_is_read_in_any_form() {
     assert_eq!(tokens.lifetime, None, "it is all that the user's consent has produced");
 }
 
-// CRD-10
 #[test]
 fn token_may_contain_spaces_and_its_scheme() {
     for (options, sent, expected) in [
@@ -338,7 +331,6 @@ fn token_may_contain_spaces_and_its_scheme() {
     }
 }
 
-// CRD-5, CRD-12
 #[test]
 fn revoked_grants_are_told_from_other_failures() {
     let revoked = [
@@ -383,7 +375,6 @@ fn revoked_grants_are_told_from_other_failures() {
     }
 }
 
-// CRD-10
 #[tokio::test]
 async fn revocation_sends_the_grant_and_accepts_one_that_has_ended() {
     let mut endpoint = Endpoint::start(|request| match request.request_line.split(' ').nth(1).unwrap() {
@@ -409,7 +400,8 @@ fn installed_app() -> Value {
     })
 }
 
-// CRD-15
+/// An app installation that an OAuth2 callback names is used only if the provider lists it for the user who gave
+/// consent.
 #[tokio::test]
 async fn installation_is_used_only_if_the_user_has_access_to_it() {
     let mut endpoint = Endpoint::start(|request| match request.request_line.split(' ').nth(1).unwrap() {
@@ -445,7 +437,6 @@ async fn installation_is_used_only_if_the_user_has_access_to_it() {
     }
 }
 
-// CRD-15, APP-25
 #[tokio::test]
 async fn installation_is_refused_to_a_user_who_controls_only_a_part_of_it() {
     let member = |state: &str, role: &str, id: u32| json!({"state": state, "role": role, "organization": {"id": id}});
@@ -493,7 +484,7 @@ async fn installation_is_refused_to_a_user_who_controls_only_a_part_of_it() {
     }
 }
 
-// CRD-10, CRD-14
+/// No option can put a secret into the URL of a consent page. Invalid options are refused when the credential is set.
 #[test]
 fn mistakes_are_reported_when_a_credential_is_set() {
     let app = |key: &str, value: Value| {

@@ -54,7 +54,6 @@ async fn exchange(client: &OAuth2Spec, response: &str) -> oauth::Tokens {
     oauth::exchange(caller, &client, grant).await.unwrap()
 }
 
-// CRD-18
 #[tokio::test]
 async fn every_preset_gives_a_credential_that_reads_its_sample() {
     for preset in ApiPreset::all() {
@@ -85,7 +84,6 @@ async fn every_preset_gives_a_credential_that_reads_its_sample() {
     }
 }
 
-// APP-25
 #[test]
 fn every_consent_preset_names_the_account() {
     let examples = ApiPreset::all().iter().map(|preset| (preset.name, example(preset)));
@@ -93,7 +91,6 @@ fn every_consent_preset_names_the_account() {
     assert!(apps.len() >= 14 && apps.iter().all(|(_, names_accounts)| *names_accounts), "{apps:?}");
 }
 
-// APP-25
 #[test]
 fn grant_for_several_jira_sites_is_refused() {
     let spec = example(ApiPreset::find("jira").unwrap());
@@ -102,7 +99,6 @@ fn grant_for_several_jira_sites_is_refused() {
     assert_eq!(refusal.to_string(), "the account is unknown, because `{/*/id}` has no value, or several");
 }
 
-// CRD-18
 #[test]
 fn own_keys_take_precedence_over_the_preset() {
     let own = json!({"preset": "zoom", "token_url": "https://a.example/", "token_params": {"account_id": "1"}});
@@ -135,7 +131,6 @@ fn incomplete_credentials_are_refused() {
 
 /// A configuration file names its preset anew at every start, so a preset must keep its host. If an API moves, add a
 /// preset with another name.
-// CRD-19
 #[test]
 fn presets_keep_their_hosts() {
     let host = |preset: &ApiPreset| {

@@ -21,7 +21,6 @@ impl Harness {
     }
 }
 
-// APP-30
 #[test]
 fn blocked_connection_delays_no_other() {
     let outcome = |backoff_until, health| ClaimResult::Outcome {
@@ -45,7 +44,6 @@ fn blocked_connection_delays_no_other() {
     }
 }
 
-// APP-30
 #[test]
 fn each_connection_has_its_own_limit_and_ordering_keys() {
     let narrow =
@@ -59,7 +57,6 @@ fn each_connection_has_its_own_limit_and_ordering_keys() {
     }
 }
 
-// APP-30
 #[test]
 fn many_connections_get_no_more_permits_than_one() {
     let claimed_through = |connections: u64| {
@@ -71,7 +68,6 @@ fn many_connections_get_no_more_permits_than_one() {
     assert_eq!([1, 200].map(claimed_through), [(30, 1); 2]);
 }
 
-// APP-30
 #[test]
 fn connections_share_the_turns_of_their_destination() {
     let mut harness = Harness::with_destinations([destination("sink"), destination("other")], 1_000);
@@ -83,7 +79,6 @@ fn connections_share_the_turns_of_their_destination() {
     assert_eq!(claimed[..40].iter().filter(|message| message.destination.as_str() == "other").count(), 20);
 }
 
-// APP-30
 #[test]
 fn connections_share_their_series_and_crowd_out_no_report() {
     let mut harness = Harness::with_destinations([destination("sink")], 1_000);

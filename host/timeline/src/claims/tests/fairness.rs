@@ -108,7 +108,6 @@ fn capped(destination: Destination, permits: usize, weights: &[(&str, u32)]) -> 
     harness
 }
 
-// DRR-1, DRR-3, LAN-2
 #[test]
 fn saturated_destination_serves_every_tenant() {
     check_saturated_destination(&[3]);
@@ -137,7 +136,6 @@ fn check_saturated_destination(batch_sizes: &[usize]) {
     }
 }
 
-// DRR-1, DRR-3, LAN-2
 #[test]
 fn single_key_tenant_is_not_starved_by_many_keys() {
     const KEYS: usize = 100;
@@ -155,7 +153,6 @@ fn single_key_tenant_is_not_starved_by_many_keys() {
     }
 }
 
-// DRR-1, DRR-2, LAN-2
 #[test]
 fn tenant_weights_apply_at_saturated_destination() {
     for bytes in [256, 1 << 10, 64 << 10] {
@@ -170,7 +167,6 @@ fn tenant_weights_apply_at_saturated_destination() {
     }
 }
 
-// LAN-2, WRK-3
 #[test]
 fn hanging_destinations_do_not_starve_healthy_ones() {
     let permits = |messages| InFlightLimits { messages, bytes: 64 << 20 };
@@ -239,7 +235,6 @@ fn check_weights_with_scarce_permits(sizes: &[u32]) {
 mod slow {
     use super::*;
 
-    // DRR-1, DRR-2
     #[test]
     fn weights_apply_when_permits_are_scarce() {
         check_weights_with_scarce_permits(&[1 << 10]);
@@ -249,13 +244,11 @@ mod slow {
 mod extended {
     use super::*;
 
-    // DRR-1, DRR-2
     #[test]
     fn weights_apply_to_small_and_large_messages_when_permits_are_scarce() {
         check_weights_with_scarce_permits(&[256, 64 << 10]);
     }
 
-    // DRR-1, DRR-3, LAN-2
     #[test]
     fn saturated_destination_serves_every_tenant_however_attempts_settle() {
         check_saturated_destination(&[1, 64]);

@@ -6,7 +6,6 @@ use forebay_core::model::tenant::{Tenant, TenantState};
 use super::*;
 use crate::schedule::PendingChanges;
 
-// LAN-2
 #[test]
 fn claim_limit_spans_lanes_and_spares_others() {
     const CLAIM_LIMIT: usize = 64;
@@ -39,7 +38,6 @@ fn claim_limit_spans_lanes_and_spares_others() {
     harness.assert_empty();
 }
 
-// LAN-3
 #[test]
 fn circuit_limits_attempts_across_ordered_lanes() {
     let ordered = Destination { ordering: Ordering::Exact, ..destination("sink") };
@@ -96,7 +94,6 @@ fn circuit_limits_attempts_across_ordered_lanes() {
     harness.assert_empty();
 }
 
-// LAN-3
 #[test]
 fn active_lanes_resume_after_circuit_opens() {
     let ordered = Destination { ordering: Ordering::Exact, ..destination("sink") };
@@ -129,7 +126,6 @@ fn active_lanes_resume_after_circuit_opens() {
     harness.assert_empty();
 }
 
-// LAN-10, LAN-11, OBS-4
 #[test]
 fn withheld_message_waits_with_a_reason_while_its_lane_goes_on() {
     let mut harness = harness_with_claim();
@@ -143,7 +139,6 @@ fn withheld_message_waits_with_a_reason_while_its_lane_goes_on() {
     assert_eq!(harness.claim_at(NOW + wait), [(MessageId::from_bytes([1; 16]), 1)]);
 }
 
-// LAN-3, WRK-1
 #[test]
 fn gates_apply_incrementally_and_to_new_lanes() {
     let mut harness = Harness::with_destinations(["a", "b", "c"].map(destination), 64);
@@ -183,7 +178,6 @@ fn tenant_row(number: u8) -> MessageEntry {
     MessageEntry { tenant, ..row(number, number.into(), 1, MessageState::Scheduled) }
 }
 
-// TEN-9
 #[test]
 fn suspension_visits_only_the_lanes_of_its_tenant() {
     let (mut harness, tenants, mut changes) = (Harness::new(), TenantDirectory::default(), PendingChanges::default());
@@ -199,7 +193,7 @@ fn suspension_visits_only_the_lanes_of_its_tenant() {
     assert_eq!(harness.schedule.lane(LaneNumber(7)).gate(), Gate::Paused);
 }
 
-// TEN-9
+/// Idle tenants share a bounded number of permit pools.
 #[test]
 fn idle_tenants_give_up_their_streams_and_can_send_again() {
     let mut harness = Harness::new();
@@ -211,7 +205,6 @@ fn idle_tenants_give_up_their_streams_and_can_send_again() {
     }
 }
 
-// LAN-9
 #[test]
 fn only_rows_that_are_reads_use_the_limit_that_reads_have_earned() {
     let earlier = NOW - TTL;

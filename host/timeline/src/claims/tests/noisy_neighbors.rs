@@ -101,7 +101,7 @@ impl Simulation {
     }
 }
 
-// LAN-2, DRR-3
+/// A continuously ready, healthy lane is served within a bound, whatever the load of the others.
 #[test]
 fn quiet_lane_is_served_within_drr_bound() {
     let mut sim = Simulation::new();
@@ -128,7 +128,6 @@ fn quiet_lane_is_served_within_drr_bound() {
     assert_eq!(sim.harness.claims.active_count(), sim.served("tarpit", 0));
 }
 
-// LAN-2
 #[test]
 fn lane_count_does_not_increase_tenant_share() {
     let mut sim = Simulation::new();
@@ -149,7 +148,6 @@ fn lane_count_does_not_increase_tenant_share() {
     assert!(other * 10 >= served * 4, "expected about half: {other} of {served}");
 }
 
-// DRR-1
 #[test]
 fn tenant_weight_is_independent_of_lane_count() {
     let mut sim = Simulation::new();

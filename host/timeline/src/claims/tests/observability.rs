@@ -110,7 +110,6 @@ fn blocked_lines(counts: &[(&str, u32)]) -> Vec<String> {
     counts.iter().map(line).collect()
 }
 
-// OBS-1, OBS-4
 #[test]
 fn reports_block_reasons_and_circuit_states() {
     let mut harness = harness_with_blocked_lanes();
@@ -134,7 +133,6 @@ fn reports_block_reasons_and_circuit_states() {
     assert_has_lines(&output, &blocked_lines(&[("capability", 1), ("lane_full", 1), ("capacity", 1), ("fairness", 0)]));
 }
 
-// OBS-1, OBS-4
 #[test]
 fn reports_retry_backoff_and_the_messages_behind_it() {
     let mut harness =
@@ -162,7 +160,6 @@ fn reports_retry_backoff_and_the_messages_behind_it() {
     assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 0), ("fairness", 1)]));
 }
 
-// OBS-1, OBS-4
 #[test]
 fn due_messages_are_counted_among_future_ones_in_every_kind_of_lane() {
     for (ordering, key_lanes) in [(Ordering::None, 8), (Ordering::Exact, 8), (Ordering::Exact, 1)] {
@@ -182,7 +179,6 @@ fn due_messages_are_counted_among_future_ones_in_every_kind_of_lane() {
     }
 }
 
-// OBS-1, DRR-3
 #[test]
 fn service_gap_excludes_idle_time() {
     let mut harness = Harness::with_destinations([destination("sink")], 64);
@@ -201,7 +197,6 @@ fn service_gap_excludes_idle_time() {
     assert_eq!(harness.serve(2, NOW + SECOND), [1, 0]);
 }
 
-// DRR-5
 #[test]
 fn service_gap_goes_on_if_a_claim_is_not_admitted() {
     for result in [ClaimResult::NotAdmitted, ClaimResult::Recalled] {
@@ -216,7 +211,6 @@ fn service_gap_goes_on_if_a_claim_is_not_admitted() {
     }
 }
 
-// DRR-5
 #[test]
 fn turns_of_a_tenant_follow_its_destination_with_the_most_lanes() {
     let keyed = Destination { ordering: Ordering::Exact, ..destination("keyed") };
@@ -234,7 +228,6 @@ fn turns_of_a_tenant_follow_its_destination_with_the_most_lanes() {
     assert_eq!((tenant.lanes, tenant.turns), (8, 12));
 }
 
-// OBS-1, WRK-3
 #[test]
 fn reports_pressure_index_stats_and_actor_exits() {
     let stats = IndexStats { level0_files: 16, memtables: 1, pending_bytes: 7, is_delayed: true, is_stopped: false };
@@ -263,7 +256,6 @@ fn reports_pressure_index_stats_and_actor_exits() {
     assert_has_lines(&output, &lines.map(str::to_owned));
 }
 
-// OBS-1
 #[test]
 fn reset_clears_all_shard_gauges() {
     let mut harness = harness_with_blocked_lanes();
@@ -281,7 +273,6 @@ fn reset_clears_all_shard_gauges() {
     assert_eq!(ages, ["forebay_timeline_checkpoint_age_seconds{shard=\"7\"} -1"]);
 }
 
-// OBS-1
 #[test]
 fn records_lateness_discovery_and_service_gap() {
     let mut harness = Harness::with_destinations([destination("sink")], 1);
@@ -303,7 +294,6 @@ fn records_lateness_discovery_and_service_gap() {
     assert_has_lines(&output, &["forebay_timeline_discovery_seconds_sum 3".to_owned()]);
 }
 
-// OBS-1
 #[test]
 fn reports_lag_capacity_rebuilds_and_overruns() {
     let output = render(|metrics| {
@@ -326,7 +316,6 @@ fn reports_lag_capacity_rebuilds_and_overruns() {
     assert_has_lines(&output, &lines.map(str::to_owned));
 }
 
-// LAN-9
 #[test]
 fn reports_the_limit_of_a_lane() {
     let mut harness = harness_with_blocked_lanes();
@@ -335,7 +324,7 @@ fn reports_the_limit_of_a_lane() {
     assert_has_lines(&output, &["limit", "write_limit"].map(line));
 }
 
-// OBS-16
+/// If a healthy lane keeps waiting, a finding names the reason, and also the limit if the lane is full.
 #[tokio::test(start_paused = true)]
 async fn lasting_wait_is_a_finding_until_it_ends() {
     let mut harness = harness_with_blocked_lanes();

@@ -27,7 +27,6 @@ fn keyed(tenant: &str, key: u64, number: u64, eligible_at: Timestamp) -> Message
     }
 }
 
-// LAN-7
 #[test]
 fn keys_that_are_not_due_delay_no_others_and_take_bounded_memory() {
     let mut harness = harness();
@@ -64,7 +63,7 @@ impl Harness {
     }
 }
 
-// LAN-4, LAN-7
+/// However many keys there are, the messages of each `exact` key are sent in order.
 #[test]
 fn each_key_is_independent_and_in_order_across_restarts() {
     check_random_histories(2);
@@ -141,7 +140,6 @@ fn check_random_histories(seeds: u64) {
 mod extended {
     use super::*;
 
-    // LAN-4, LAN-7
     #[test]
     fn each_key_is_independent_and_in_order_with_more_seeds() {
         check_random_histories(6);

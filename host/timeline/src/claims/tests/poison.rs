@@ -126,7 +126,8 @@ impl Simulation {
     }
 }
 
-// LAN-8
+/// Messages that a destination refuses, fails or leaves unanswered do not keep its other messages waiting, however many
+/// such messages there are: untried messages go ahead of them.
 #[test]
 fn good_messages_overtake_a_backlog_of_poison() {
     check_backlog_of_poison([Kind::Invalid, Kind::Error, Kind::Invalid]);
@@ -148,7 +149,6 @@ fn check_backlog_of_poison(kinds: [Kind; 3]) {
     }
 }
 
-// LAN-8
 #[test]
 fn poison_that_hangs_delays_good_messages_for_one_deadline_only() {
     for keys in ALL_KEYS {
@@ -164,7 +164,6 @@ fn poison_that_hangs_delays_good_messages_for_one_deadline_only() {
     }
 }
 
-// LAN-8
 #[test]
 fn good_messages_are_found_in_the_middle_of_poison() {
     for keys in ALL_KEYS {
@@ -179,7 +178,6 @@ fn good_messages_are_found_in_the_middle_of_poison() {
     }
 }
 
-// LAN-8
 #[test]
 fn poison_that_keeps_arriving_does_not_stop_good_messages() {
     check_arriving_poison([Kind::Error, Kind::Invalid, Kind::Error]);
@@ -197,7 +195,7 @@ fn check_arriving_poison(kinds: [Kind; 3]) {
     }
 }
 
-// LAN-3, LAN-5, LAN-8
+/// A destination that fails every message, as in an outage, gets only a small, fixed number of probes at a time.
 #[test]
 fn outage_is_probed_slowly_and_ends_with_everything_delivered() {
     for keys in ALL_KEYS {
@@ -220,13 +218,11 @@ fn outage_is_probed_slowly_and_ends_with_everything_delivered() {
 mod extended {
     use super::*;
 
-    // LAN-8
     #[test]
     fn good_messages_overtake_a_backlog_of_other_poison() {
         check_backlog_of_poison([Kind::Error, Kind::Invalid, Kind::Error]);
     }
 
-    // LAN-8
     #[test]
     fn other_poison_that_keeps_arriving_does_not_stop_good_messages() {
         check_arriving_poison([Kind::Invalid, Kind::Error, Kind::Invalid]);

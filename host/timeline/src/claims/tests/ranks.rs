@@ -35,7 +35,6 @@ impl Harness {
     }
 }
 
-// STP-16
 #[test]
 fn oldest_turn_goes_first_even_beyond_the_cached_entries() {
     let mut harness = Harness::with_destinations([destination("sink")], 1_000);
@@ -46,7 +45,6 @@ fn oldest_turn_goes_first_even_beyond_the_cached_entries() {
     assert_eq!(harness.claim_numbers(), expected);
 }
 
-// STP-16, TL-3
 #[test]
 fn step_that_is_put_off_loses_its_head_start_and_holds_up_nothing() {
     let later = NOW + Duration::from_secs(1);
@@ -64,7 +62,7 @@ fn step_that_is_put_off_loses_its_head_start_and_holds_up_nothing() {
     }
 }
 
-// STP-16, TL-3
+/// A step keeps its rank for its first retries, once they are due.
 #[test]
 fn retry_regains_its_rank_once_it_is_due() {
     let later = NOW + Duration::from_secs(1);
@@ -93,7 +91,6 @@ fn retry_regains_its_rank_once_it_is_due() {
     }
 }
 
-// STP-16, CRD-23
 #[test]
 fn retry_keeps_its_rank_in_a_new_generation() {
     let mut harness = harness_with_limit(1);
@@ -102,7 +99,6 @@ fn retry_keeps_its_rank_in_a_new_generation() {
     assert_eq!(harness.claim_numbers(), [9]);
 }
 
-// STP-16
 #[test]
 fn step_that_keeps_failing_loses_its_rank() {
     let mut harness = harness_with_limit(1);
@@ -114,7 +110,6 @@ fn step_that_keeps_failing_loses_its_rank() {
     assert_eq!(harness.claim_numbers(), [1]);
 }
 
-// STP-16
 #[test]
 fn step_that_was_not_attempted_keeps_its_place() {
     let mut harness = harness_with_limit(1);
@@ -124,7 +119,8 @@ fn step_that_was_not_attempted_keeps_its_place() {
     assert_eq!(harness.claim_numbers(), [2]);
 }
 
-// LAN-1, QCL-7
+/// While both lanes have a message, a free permit goes to the lane that holds fewer permits. The lane of bulk runs
+/// shares the limits of the other unordered lane.
 #[test]
 fn lanes_share_one_limit_and_the_one_that_holds_fewer_goes_first() {
     let mut harness = harness_with_limit(4);
@@ -136,7 +132,6 @@ fn lanes_share_one_limit_and_the_one_that_holds_fewer_goes_first() {
     assert_eq!(replacements, [[100], [101], [4], [102], [103], [5]]);
 }
 
-// QCL-6, QCL-7
 #[test]
 fn lanes_alternate_if_they_share_one_permit() {
     let mut harness = harness_with_limit(1);
@@ -145,7 +140,6 @@ fn lanes_alternate_if_they_share_one_permit() {
     assert_eq!([100, 0, 101, 1, 2].map(|number| harness.replace(number)), [[0], [101], [1], [2], [3]]);
 }
 
-// LAN-1
 #[test]
 fn lanes_share_the_limit_on_bytes_and_a_large_message_gets_its_turn() {
     let mut harness = harness_with_limit(100);
@@ -155,7 +149,6 @@ fn lanes_share_the_limit_on_bytes_and_a_large_message_gets_its_turn() {
     assert_eq!([harness.replace(0), harness.replace(1), harness.replace(100)], [vec![], vec![100], vec![2, 3]]);
 }
 
-// LAN-4, QCL-3
 #[test]
 fn class_and_head_start_do_not_reorder_a_key() {
     let sink = Destination { ordering: Ordering::Exact, ..destination("sink") };

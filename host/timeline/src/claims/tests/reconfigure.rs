@@ -61,7 +61,6 @@ impl Harness {
     }
 }
 
-// WRK-1, LAN-6
 #[test]
 fn changes_reach_affected_lanes_in_batches() {
     let mut harness = Harness::with_destinations([ordered("ordered", Ordering::Exact), destination("plain")], 16);
@@ -93,7 +92,6 @@ fn changes_reach_affected_lanes_in_batches() {
     assert_eq!(harness.claim().len(), 12, "one claim per key, up to the tenant's share of the claim limit");
 }
 
-// LAN-6, LAN-4
 #[test]
 fn ordering_change_conflicts_only_with_indexed_messages() {
     let mut harness = Harness::with_destinations([ordered("ordered", Ordering::Exact), destination("plain")], 16);

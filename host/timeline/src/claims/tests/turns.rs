@@ -36,7 +36,7 @@ impl Harness {
     }
 }
 
-// WRK-1, DRR-2: a preempted turn resumes with the remaining waiters.
+/// A preempted turn resumes with the remaining waiters.
 #[test]
 fn byte_waiters_share_the_turn_budget() {
     const ENDPOINTS: u64 = 300;
@@ -56,7 +56,6 @@ fn byte_waiters_share_the_turn_budget() {
     assert_eq!(turns.iter().sum::<usize>() as u64, 4 * ENDPOINTS, "no waiter should be skipped");
 }
 
-// WRK-1
 #[test]
 fn round_robin_gets_one_visit_after_timeout() {
     let names = ["first", "second"].map(str::to_owned);
@@ -70,7 +69,6 @@ fn round_robin_gets_one_visit_after_timeout() {
     assert_eq!(claim_turn.pending.len(), 1, "one visit is allowed despite the timeout");
 }
 
-// WRK-1, LAN-2
 #[test]
 fn idle_destinations_share_the_turn_budget() {
     const IDLE_DESTINATIONS: u64 = 400;
@@ -96,7 +94,6 @@ fn idle_destinations_share_the_turn_budget() {
     assert_eq!(turns.iter().sum::<usize>() as u64, IDLE_DESTINATIONS);
 }
 
-// DRR-2
 #[test]
 fn turn_byte_budget_covers_granted_permits() {
     let large = ["large-0", "large-1", "large-2", "large-3"].map(str::to_owned);

@@ -61,7 +61,7 @@ fn has_ended(entry: &MessageEntry) -> bool {
     matches!(entry.state, MessageState::Published | MessageState::Uncertain)
 }
 
-// LAN-10
+/// An outage does not turn a backlog into held writes: most of them wait without spending attempts.
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_holds_few_writes_and_the_rest_follow_its_end() {
     let mut harness = Harness::new().await;
@@ -84,7 +84,6 @@ async fn outage_holds_few_writes_and_the_rest_follow_its_end() {
     host.stop().await;
 }
 
-// LAN-10
 #[tokio::test(flavor = "multi_thread")]
 async fn restarts_during_an_outage_hold_no_further_writes() {
     let mut harness = Harness::new().await;
@@ -99,7 +98,6 @@ async fn restarts_during_an_outage_hold_no_further_writes() {
     assert!((1..=IN_FLIGHT + 20).contains(&held), "{held}");
 }
 
-// LAN-10
 #[tokio::test(flavor = "multi_thread")]
 async fn resolving_the_held_writes_ends_the_wait_of_the_others() {
     let mut harness = Harness::new().await;
@@ -127,7 +125,6 @@ async fn resolving_the_held_writes_ends_the_wait_of_the_others() {
     host.stop().await;
 }
 
-// LAN-8, LAN-10
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_and_messages_pass_the_writes_that_are_withheld() {
     let mut harness = Harness::new().await;
@@ -145,7 +142,6 @@ async fn reads_and_messages_pass_the_writes_that_are_withheld() {
     host.stop().await;
 }
 
-// LAN-10
 #[tokio::test(flavor = "multi_thread")]
 async fn every_write_is_sent_once_to_an_api_that_always_fails() {
     let mut harness = Harness::new().await;
@@ -158,7 +154,8 @@ async fn every_write_is_sent_once_to_an_api_that_always_fails() {
     host.stop().await;
 }
 
-// LAN-11
+/// If a response rule gives a rate limit a scope, a refusal postpones only the requests in that scope, on the host that
+/// was refused.
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_postpones_only_the_requests_in_its_scope() {
     const SLACK: &str = "429 No\r\nretry-after: 30";

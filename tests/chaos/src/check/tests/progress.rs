@@ -1,5 +1,5 @@
 //! Tests the checker's two rules of progress on synthetic histories: healthy work does not wait for the trouble of
-//! others (PRG-1), and work continues soon after an outage of its API (PRG-2).
+//! others, and work continues soon after an outage of its API.
 
 use super::{OK, Script, fault, on};
 use crate::check::Checker;

@@ -1,6 +1,6 @@
 //! Simulates particular outages of a tenant's API or credential, and checks that no run fails and work soon continues.
 //!
-//! They are chosen by hand, because what a random seed exercises changes whenever the host does.
+//! They are fixed, because what a random seed exercises changes whenever the host does.
 
 use super::Outage;
 use crate::history::Trouble;
@@ -15,7 +15,8 @@ fn bad_gateways_at_full_rate(seconds: u16) -> anyhow::Result<()> {
     simulate(Outage { trouble: Trouble::Status(502), seconds: seconds.into(), runs: 1, messages: 0, mails })
 }
 
-// HTP-5, LAN-2, PRG-1, PRG-2
+/// Work whose own API, credential and tenant are healthy stays within the envelope's bounds through a fault that
+/// concerns only others.
 #[test]
 fn runs_outlast_a_hang() -> anyhow::Result<()> {
     simulate(Outage { trouble: Trouble::Hang, seconds: 70, runs: 3, messages: 1, mails: 0 })
@@ -24,43 +25,40 @@ fn runs_outlast_a_hang() -> anyhow::Result<()> {
 mod slow {
     use super::*;
 
-    // LAN-2, LAN-5, PRG-1, PRG-2
+    /// After an outage, waiting work is tried again within a tenth of its length or 10 s, whichever is more.
     #[test]
     fn runs_go_on_soon_after_errors() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Status(503), seconds: 70, runs: 30, messages: 0, mails: 0 })
     }
 
-    // LAN-5, PRG-2
     #[test]
     fn backlog_goes_on_soon_after_refused_connections() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Refusal, seconds: 70, runs: 12, messages: 12, mails: 0 })
     }
 
-    // LAN-5, LAN-10, STP-4
     #[test]
     fn minute_of_bad_gateways_holds_few_writes() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Status(502), seconds: 60, runs: 1, messages: 0, mails: 30 })
     }
 
-    // CRD-23
     #[test]
     fn work_goes_on_once_its_key_is_replaced() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::BadKey, seconds: 210, runs: 2, messages: 2, mails: 0 })
     }
 
-    // CRD-24
+    /// An outage of a token endpoint spends no attempts and ends no grant. Afterwards, waiting steps and messages get a
+    /// token within a tenth of the outage or 10 s, whichever is more, unless the endpoint has asked for a longer delay.
     #[test]
     fn work_goes_on_soon_after_its_token_endpoint() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::NoTokens, seconds: 70, runs: 2, messages: 2, mails: 0 })
     }
 
-    // HTP-5, PRG-2
     #[test]
     fn runs_outlast_cut_responses() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Cut, seconds: 30, runs: 2, messages: 1, mails: 0 })
     }
 
-    // HTP-5, PRG-2
+    /// With default policies and limits, an outage of up to an hour fails no run.
     #[test]
     fn run_outlasts_a_hang_of_an_hour() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Hang, seconds: 3_600, runs: 1, messages: 0, mails: 0 })
@@ -90,13 +88,11 @@ mod extended {
         simulate(Outage { trouble: Trouble::Status(504), seconds: 3_600, runs: 2, messages: 1, mails: 0 })
     }
 
-    // LAN-10
     #[test]
     fn bad_gateways_under_twenty_webhooks_a_second_hold_few_writes() -> anyhow::Result<()> {
         bad_gateways_at_full_rate(15)
     }
 
-    // LAN-5, STP-4
     #[test]
     fn hour_of_bad_gateways_holds_few_writes() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Status(502), seconds: 3_600, runs: 2, messages: 0, mails: 40 })

@@ -238,14 +238,12 @@ async fn accounts_stay_apart(grant: Grant) -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-24, APP-30, APP-31, APP-32
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors postgres"]
 async fn accounts_with_keys_stay_apart() -> anyhow::Result<()> {
     accounts_stay_apart(Grant::Key).await
 }
 
-// APP-24, APP-30, APP-31, APP-32
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors postgres"]
 async fn accounts_with_oauth2_stay_apart() -> anyhow::Result<()> {

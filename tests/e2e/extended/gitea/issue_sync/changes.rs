@@ -156,7 +156,6 @@ impl Setup {
     }
 }
 
-// APP-24, APP-25, DST-8
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node vendors postgres"]
 async fn sync_survives_a_new_column_a_rollback_a_new_key_and_another_account() -> anyhow::Result<()> {

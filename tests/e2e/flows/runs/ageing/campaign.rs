@@ -2,6 +2,11 @@
 //! little, and retention must keep up with intake.
 //!
 //! Only `make campaign NAME=year` and `NAME=ageing` run these.
+//!
+//! The year moves the clocks of one host and its database through 400 days. It fails if the rows of a table, the blobs,
+//! the memory or the statements per run grow by more than 10% after day 100. Tables that have not reached their bounds
+//! by then are exempt, and rows whose number depends on the machine's speed are checked by their age. All generations
+//! share one component.
 #![expect(clippy::print_stdout, reason = "the figures are a campaign's result")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -139,7 +144,7 @@ impl AgeingHost {
     }
 }
 
-// RET-10
+/// Under a steady load, nothing grows but what is kept on purpose.
 #[apply(on_sqlite_and_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
@@ -186,7 +191,6 @@ async fn year_leaves_nothing_that_grows() -> anyhow::Result<()> {
     Ok(())
 }
 
-// IDL-1, IDL-2
 #[apply(on_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn unused_packs_and_sleeping_generations_cost_little() -> anyhow::Result<()> {
@@ -235,7 +239,6 @@ async fn flood(host: &Host, round: u32, until: impl Future<Output = anyhow::Resu
     Ok(accepted.get())
 }
 
-// RET-5
 #[apply(on_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_outruns_intake_on_a_distant_database() -> anyhow::Result<()> {

@@ -56,7 +56,9 @@ fn spread() -> Value {
     ]})
 }
 
-// ERA-1, ERA-2, ERA-3
+/// One audited operation cancels and deletes the runs that an ID, key or tag selects, with all their executions,
+/// descendants, events, journals, logs, messages and blobs. An erasure can be interrupted at any point, and any host
+/// completes it.
 #[apply(crate::flows::only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_leaves_no_trace_even_if_its_host_is_killed() -> anyhow::Result<()> {
@@ -109,7 +111,7 @@ async fn erasure_leaves_no_trace_even_if_its_host_is_killed() -> anyhow::Result<
     host.ended(&bystander, "succeeded").await.map(drop)
 }
 
-// ERA-1, ERA-4
+/// No replay repeats an erased child without `allow_repeats`. The report of an erasure lists what remains.
 #[tokio::test(flavor = "multi_thread")]
 async fn erased_child_ends_its_parents_wait_and_is_never_started_again() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -146,7 +148,6 @@ async fn erased_child_ends_its_parents_wait_and_is_never_started_again() -> anyh
     Ok(())
 }
 
-// ERA-1
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_by_key_covers_a_reused_key_and_leaves_no_ordering_key_in_the_index() -> anyhow::Result<()> {
     let settings =
@@ -179,7 +180,6 @@ async fn erasure_by_key_covers_a_reused_key_and_leaves_no_ordering_key_in_the_in
     wait::until("the lane has ended", lanes, |lanes| !lanes.contains(MARKER)).await.map(drop)
 }
 
-// ERA-1, RET-6
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_finds_a_descendant_that_outlives_the_period_of_its_parent() -> anyhow::Result<()> {
     let ageing = AgeingHost::start("", "").await?;
@@ -200,7 +200,8 @@ async fn erasure_finds_a_descendant_that_outlives_the_period_of_its_parent() -> 
     Ok(())
 }
 
-// ERA-1, ERA-4
+/// Events that an erased run has superseded are erased with it. The other events of its source, and unfinished runs
+/// that have no tag, are listed as remaining.
 #[apply(crate::flows::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_by_tag_covers_superseded_events_and_lists_those_that_have_no_tag_yet() -> anyhow::Result<()> {
@@ -245,7 +246,7 @@ async fn erasure_by_tag_covers_superseded_events_and_lists_those_that_have_no_ta
     Ok(())
 }
 
-// ERA-5
+/// An erasure or a bulk command changes nothing if its key lacks a kind, and a route or a destination.
 #[tokio::test(flavor = "multi_thread")]
 async fn key_without_its_kind_and_route_changes_nothing() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -272,7 +273,8 @@ async fn key_without_its_kind_and_route_changes_nothing() -> anyhow::Result<()> 
     Ok(())
 }
 
-// ERA-6, TEN-6
+/// On SQLite, an erasure of runs or of a tenant is complete only once the deleted data is in neither the database file
+/// nor its write-ahead log.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_file_of_an_sqlite_host_keeps_an_erased_person_or_tenant() -> anyhow::Result<()> {
     let mut host = Host::start().await?;

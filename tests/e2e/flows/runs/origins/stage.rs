@@ -45,7 +45,7 @@ pub(super) struct Setup {
     /// The host's drain budget.
     pub(super) budget: Option<u32>,
     pub(super) has_later_event: bool,
-    /// Whether a disconnect flow must not have begun. No earlier run can block one (APP-11), so it normally waits at
+    /// Whether a disconnect flow must not have begun. No earlier run can block one, so it normally waits at
     /// the gate. With this, its tenant is disabled until the release.
     pub(super) needs_unstarted_flow: bool,
     /// Whether the destination `api` has the connection to `crm` as its credential.

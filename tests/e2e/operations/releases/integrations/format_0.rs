@@ -201,7 +201,6 @@ async fn await_other_runs(site: &Site) -> anyhow::Result<()> {
 
 forebay_testkit::on_backends! {
     [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-    // COM-2
     #[tokio::test(flavor = "multi_thread")]
     async fn database_is_converted_and_finished() -> anyhow::Result<()> {
         let product = Backend::current().product();
@@ -209,7 +208,6 @@ forebay_testkit::on_backends! {
     }
 }
 
-// COM-2
 #[forebay_testkit::apply(forebay_testkit::only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sqlite_database_is_converted_and_finished() -> anyhow::Result<()> {

@@ -507,28 +507,24 @@ fn explore(flow: Flow) {
     }
 }
 
-// SLP-1, SIG-1, SIG-3, CAN-1, CAN-2
 #[test]
 fn wait_races_a_sleep_and_is_repeated() {
     let stages = &[Stage::Race(&[StepKind::Wait, StepKind::Sleep]), Stage::Join(&[StepKind::Wait])];
     explore(Flow { stages, compensation: Stage::Join(&[StepKind::Request]), signals: 2 });
 }
 
-// SIG-3, STP-11, CAN-1, CAN-2
 #[test]
 fn wait_races_a_request() {
     let stages = &[Stage::Race(&[StepKind::Wait, StepKind::Request]), Stage::Join(&[StepKind::Signal])];
     explore(Flow { stages, compensation: Stage::Join(&[StepKind::Wait]), signals: 1 });
 }
 
-// SIG-1, SIG-3, CAN-1, CAN-2
 #[test]
 fn run_ends_with_a_wait_outstanding() {
     let stages = &[Stage::Any(&[StepKind::Wait, StepKind::Wait]), Stage::Join(&[StepKind::Request])];
     explore(Flow { stages, compensation: Stage::Join(&[StepKind::Sleep]), signals: 2 });
 }
 
-// SLP-2, STP-12, STP-15, CAN-1
 #[test]
 fn timer_races_a_wait_and_a_request() {
     let stages = &[Stage::Timeout(&[StepKind::Wait, StepKind::Request]), Stage::Join(&[StepKind::Request])];

@@ -306,7 +306,7 @@ impl World {
     }
 }
 
-// STP-4, STP-7, STP-11, STP-12
+/// A waiting run can be evicted at any point, and its guest cannot observe that.
 #[test]
 fn short_flows_see_the_same_in_every_execution() {
     check_short_flows(200);
@@ -326,7 +326,6 @@ fn check_short_flows(seeds: u64) {
 mod slow {
     use super::*;
 
-    // STP-13
     #[test]
     fn long_flows_see_the_same_across_pages_and_commits() {
         let flows = [
@@ -346,7 +345,6 @@ mod slow {
 mod extended {
     use super::*;
 
-    // STP-4, STP-7, STP-11, STP-12
     #[test]
     fn short_flows_see_the_same_with_more_seeds() {
         check_short_flows(600);

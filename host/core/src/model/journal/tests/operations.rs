@@ -50,7 +50,6 @@ fn error_kinds(update: &JournalUpdate) -> Vec<Option<StepErrorKind>> {
     update.steps.iter().map(|step| step.finished.as_ref()?.0.as_ref().err().map(|error| error.kind)).collect()
 }
 
-// SLP-1, SIG-3, CHD-1
 #[test]
 fn sleeps_waits_and_calls_have_timers() {
     let mut cursor = open(Origin::Own, &[]);
@@ -64,7 +63,6 @@ fn sleeps_waits_and_calls_have_timers() {
     assert!(!update.can_continue);
 }
 
-// SIG-1, SIG-4, ANS-1
 #[test]
 fn signals_responses_and_callbacks_end_as_they_are_stored() {
     let respond = Operation::Respond(StepResponse::ok("hello"));
@@ -86,7 +84,6 @@ fn signals_responses_and_callbacks_end_as_they_are_stored() {
     }
 }
 
-// SIG-3, STP-12
 #[test]
 fn withdrawal_is_stored_with_the_completions_before_it() {
     let mut steps = stored(&[SLEEP, wait(), request(2)], &[Some(outcome(200)), Some(outcome(200))]);
@@ -117,7 +114,7 @@ fn step_can_be_withdrawn_before_it_is_stored() {
     assert_eq!(cursor.outstanding().count(), 0);
 }
 
-// STP-5: a flow that gives up on a response drops the sleep that it was racing.
+/// A flow that gives up on a response drops the sleep that it was racing.
 #[test]
 fn retry_undoes_the_withdrawals_that_followed_the_response() {
     let steps = stored(&[request(0), SLEEP, wait()], &[Some(outcome(429))]);
@@ -128,7 +125,6 @@ fn retry_undoes_the_withdrawals_that_followed_the_response() {
     assert_eq!((positions(&update), update.effects, messages.len()), (vec![], vec![Effect::Withdraw(2)], 1));
 }
 
-// STP-13
 #[test]
 fn cancelled_step_can_be_withdrawn_while_memory_is_full() {
     let mut steps = stored(&[request(0), SLEEP], &[Some(Ok(StepResponse::ok(vec![0; 5 << 20])))]);
@@ -141,7 +137,6 @@ fn cancelled_step_can_be_withdrawn_while_memory_is_full() {
     assert_eq!(receive(&mut cursor), [0]);
 }
 
-// CAN-1
 #[test]
 fn cancellation_follows_the_real_outcomes() {
     let mut steps = stored(&[SLEEP, request(1)], &[cancelled()]);
@@ -165,7 +160,6 @@ fn cancellation_follows_the_real_outcomes() {
     assert_eq!(receive(&mut cursor), [2, 3, 5]);
 }
 
-// CAN-1
 #[test]
 fn shielded_step_does_not_delay_the_cancellation_of_others() {
     let mut steps = stored(&[SLEEP, request(1)], &[cancelled()]);
@@ -173,7 +167,6 @@ fn shielded_step_does_not_delay_the_cancellation_of_others() {
     assert_eq!(receive(&mut resumed(Origin::Own, &steps, Cancellation::Requested)), [0]);
 }
 
-// CAN-1
 #[test]
 fn cancelled_run_asks_again_only_for_a_shielded_request() {
     for (is_shielded, error) in [(false, Some(StepErrorKind::RunCancelled)), (true, None)] {
@@ -186,7 +179,6 @@ fn cancelled_run_asks_again_only_for_a_shielded_request() {
     }
 }
 
-// CAN-1
 #[test]
 fn cancelled_step_is_not_a_cancelled_run() {
     let steps = stored(&[request(0), request(1)], &[cancelled()]);
@@ -194,7 +186,6 @@ fn cancelled_step_is_not_a_cancelled_run() {
     assert!(receive(&mut cursor) == [0] && !cursor.knows_cancellation());
 }
 
-// STP-12, STP-15
 #[test]
 fn run_completes_only_after_its_requests_even_if_it_has_aborted_them() {
     let mut steps = stored(&[request(0), request(1)], &[]);
@@ -213,7 +204,6 @@ fn run_completes_only_after_its_requests_even_if_it_has_aborted_them() {
     assert!(receive(&mut cursor) == [0] && cursor.completion(context(1)).is_some());
 }
 
-// STP-15
 #[test]
 fn resident_run_completes_once_it_has_read_the_end_of_its_aborted_request() {
     let mut steps = stored(&[request(0)], &[]);
@@ -225,7 +215,6 @@ fn resident_run_completes_once_it_has_read_the_end_of_its_aborted_request() {
     assert!(cursor.completion(context(1)).is_some());
 }
 
-// STP-14
 #[test]
 fn identity_depends_on_the_input_for_a_child_but_not_for_a_successor() {
     let id = |relation, input: &'static str| {
@@ -240,7 +229,6 @@ fn identity_depends_on_the_input_for_a_child_but_not_for_a_successor() {
     assert_eq!(id(Relation::Successor, "1"), id(Relation::Successor, "2"));
 }
 
-// CHD-4
 #[test]
 fn successor_is_stored_only_with_the_completion_of_a_run_that_is_not_cancelled() {
     let Operation::Child(child) = call() else { unreachable!() };
@@ -256,7 +244,7 @@ fn successor_is_stored_only_with_the_completion_of_a_run_that_is_not_cancelled()
     }
 }
 
-// STP-4: a guest pauses while it reads a long stream, at whose end it finds an error.
+/// A guest pauses while it reads a long stream, at whose end it finds an error.
 #[test]
 fn retry_takes_back_the_sleeps_that_followed_the_response() {
     let mut steps = stored(&[request(0), request(1)], &[Some(outcome(200)), Some(outcome(200))]);
@@ -284,7 +272,6 @@ fn retry_takes_back_the_sleeps_that_followed_the_response() {
     assert_eq!(bytes + update.bytes, size(&steps).cast_signed());
 }
 
-// SIG-1
 #[test]
 fn signals_complete_in_the_order_of_their_arrival() {
     let mut steps = stored(&[wait(), wait(), wait()], &[Some(outcome(200)), Some(outcome(200)), Some(outcome(200))]);
@@ -300,7 +287,7 @@ fn signals_complete_in_the_order_of_their_arrival() {
     assert!(suspend(&mut cursor, &mut steps).can_continue);
 }
 
-// RPL-6
+/// A replay may leave out or change a read or a rejected request, but not a write that has succeeded.
 #[test]
 fn replay_notices_the_writes_that_it_would_forget() {
     let Operation::Request(post) = request(0) else { unreachable!() };
@@ -321,7 +308,6 @@ fn replay_notices_the_writes_that_it_would_forget() {
     assert_eq!(forgotten(allowed, &[get, request("changed")]), None);
 }
 
-// CHD-1, RPL-6
 #[test]
 fn replay_addresses_the_child_that_was_started() {
     let error = |kind| Some(Err(StepError { kind, message: String::new() }));
@@ -332,7 +318,6 @@ fn replay_addresses_the_child_that_was_started() {
     assert!(Some(id) == steps[0].child() && replay_id != id);
 }
 
-// STP-6
 #[test]
 fn no_step_may_outlast_the_flow() {
     let check = |operation, now, cancellation| {
@@ -349,7 +334,8 @@ fn no_step_may_outlast_the_flow() {
     }
 }
 
-// URL-1
+/// The operator's configuration is consulted only when a step is stored, so changing it never makes a replay or a
+/// journal replay diverge.
 #[test]
 fn absolute_url_is_resolved_only_when_its_step_is_stored() {
     let get = |url: &str| {

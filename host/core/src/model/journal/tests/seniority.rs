@@ -27,7 +27,6 @@ fn head_starts(operations: &[Operation]) -> (Vec<u64>, Vec<Step>) {
     (head_starts, steps)
 }
 
-// STP-16
 #[test]
 fn seniority_lasts_longer_as_the_run_grows() {
     let (head_starts, _) = head_starts(&Vec::from_iter((0..200).map(request)));
@@ -36,7 +35,6 @@ fn seniority_lasts_longer_as_the_run_grows() {
     assert_eq!(head_starts[15], 15);
 }
 
-// STP-16
 #[test]
 fn sleep_resets_the_seniority() {
     let (head_starts, _) =
@@ -44,7 +42,6 @@ fn sleep_resets_the_seniority() {
     assert_eq!(head_starts, [0, 1, 0, 0, 1]);
 }
 
-// STP-11, STP-16
 #[test]
 fn replay_finds_the_same_seniority() {
     let operations = Vec::from_iter((0..21).map(request));

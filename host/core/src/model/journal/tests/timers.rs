@@ -49,7 +49,8 @@ fn wake_after(cursor: &Cursor, now: u32) -> Option<Duration> {
     cursor.suspension(StepContext { now: at(now), ..context(1) }).0.wake_after
 }
 
-// SLP-2
+/// A timer in a flow's code, such as a timeout, runs while the flow's requests are in flight. It stands still while one
+/// of those requests is postponed or held, and the time of an attempt that the host retries does not count.
 #[test]
 fn timer_runs_from_the_latest_attempt_and_stands_still_while_a_request_is_held() {
     let (mut cursor, _) = waiting(1);
@@ -63,7 +64,6 @@ fn timer_runs_from_the_latest_attempt_and_stands_still_while_a_request_is_held()
     assert_eq!(wait(&mut cursor, 80, 4_075, at(3_990)), fired(1, 4_075, 80));
 }
 
-// SLP-2, GST-5
 #[test]
 fn only_the_last_attempt_counts_however_late_the_run_resumes() {
     for (attempt, expected) in [((3_600, 3_604), completion(0, 9_000, 4)), ((3_600, 3_606), fired(1, 9_000, 5))] {
@@ -73,7 +73,6 @@ fn only_the_last_attempt_counts_however_late_the_run_resumes() {
     }
 }
 
-// SLP-2
 #[test]
 fn held_request_stops_the_timer_for_the_others() {
     let (mut cursor, mut steps) = waiting(2);
@@ -85,7 +84,7 @@ fn held_request_stops_the_timer_for_the_others() {
     assert_eq!(wait(&mut cursor, 5, 10, NOT_IN_FLIGHT), fired(2, 10, 5));
 }
 
-// SLP-2, GST-5
+/// A timer costs no write unless it fires, and timers fire in the same order in every replay and journal replay.
 #[test]
 fn only_a_timer_that_fires_is_stored_and_a_replay_sees_the_same_clocks() {
     let (mut cursor, mut steps) = waiting(2);
@@ -105,7 +104,6 @@ fn only_a_timer_that_fires_is_stored_and_a_replay_sees_the_same_clocks() {
     assert_eq!(wait(&mut replay, 4, 500, NOT_IN_FLIGHT), Next::Diverged(2));
 }
 
-// STP-7
 #[test]
 fn replay_of_a_dead_run_keeps_a_timeout_only_if_the_flow_has_handled_it() {
     for is_handled in [false, true] {
@@ -122,7 +120,6 @@ fn replay_of_a_dead_run_keeps_a_timeout_only_if_the_flow_has_handled_it() {
     }
 }
 
-// SLP-2, STP-4
 #[test]
 fn guest_with_a_timer_is_replayed_as_soon_as_it_has_asked_for_a_retry() {
     for delay in [None, Some(5 * SECOND)] {
@@ -134,7 +131,6 @@ fn guest_with_a_timer_is_replayed_as_soon_as_it_has_asked_for_a_retry() {
     }
 }
 
-// SLP-2
 #[test]
 fn step_that_ends_at_once_takes_the_time_until_the_guest_resumes_unless_the_host_is_slow() {
     for (resumed_after, expected) in [(7, 7), (60_000, 100)] {
@@ -148,7 +144,6 @@ fn step_that_ends_at_once_takes_the_time_until_the_guest_resumes_unless_the_host
     }
 }
 
-// SLP-1, SLP-2
 #[test]
 fn empty_sleep_needs_no_timer_and_takes_the_time_until_the_guest_resumes() {
     let mut cursor = open(Origin::Own, &[]);
@@ -165,7 +160,6 @@ fn empty_sleep_needs_no_timer_and_takes_the_time_until_the_guest_resumes() {
     assert!(matches!(next, Next::Completion(Completion { number: 0, elapsed, .. }) if elapsed.as_millis() == 7));
 }
 
-// SLP-2
 #[test]
 fn slow_check_of_the_attempts_causes_no_timeout() {
     let (mut cursor, mut steps) = waiting(1);
@@ -178,7 +172,6 @@ fn slow_check_of_the_attempts_causes_no_timeout() {
     assert_eq!(wait(&mut cursor, 5, 9, NOT_IN_FLIGHT), completion(0, 9, 2));
 }
 
-// TL-15
 #[test]
 fn timer_keeps_its_length_across_an_accepted_clock_jump() {
     for (jump_ms, new_start) in [(3_600_000, 8_600), (-3_600_000, 1_400)] {

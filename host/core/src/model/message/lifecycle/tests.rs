@@ -63,7 +63,6 @@ const COMMANDS: [&[Command]; 5] = [
     &[Command::Resolve(Resolution::Dead), Command::Redrive],
 ];
 
-// TL-4, TL-5, TL-6, TL-7
 #[test]
 fn model_check_detects_injected_bugs() {
     let bugs = [
@@ -86,7 +85,6 @@ fn model_check_detects_injected_bugs() {
     }
 }
 
-// TL-5, TL-6
 #[test]
 fn cancel_requires_pending_and_no_uncertain_attempt() {
     for state in MessageState::ALL {
@@ -103,7 +101,6 @@ fn cancel_requires_pending_and_no_uncertain_attempt() {
 mod extended {
     use super::*;
 
-    // TL-4, TL-5, TL-6, TL-7
     #[test]
     fn invariants_hold_in_all_interleavings() {
         let mut final_states = HashSet::new();

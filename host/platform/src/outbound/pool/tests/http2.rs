@@ -106,7 +106,6 @@ async fn serve(acceptor: TlsAcceptor, stream: TcpStream, script: Script) -> io::
     }
 }
 
-// HTP-11
 #[tokio::test]
 async fn connection_is_reused_only_after_its_response_has_ended() {
     let server = Server::start(|stream| response(stream, &frame(DATA, 0, stream, b"ok"))).await;
@@ -118,7 +117,8 @@ async fn connection_is_reused_only_after_its_response_has_ended() {
     assert_eq!(unread.collect().await.unwrap().to_bytes(), "ok");
 }
 
-// HTP-11, STP-15
+/// Even with HTTP/2, a connection carries one request at a time, so no request waits for another's stream or fails with
+/// it.
 #[tokio::test]
 async fn open_streams_hold_up_no_request_and_end_with_their_connections() {
     let mut server = Server::start(|stream| frame(HEADERS, END_HEADERS, stream, &[0x88])).await;
@@ -130,7 +130,6 @@ async fn open_streams_hold_up_no_request_and_end_with_their_connections() {
     server.connections.wait_for(|counts| *counts == (4, 4)).await.unwrap();
 }
 
-// HTP-11
 #[tokio::test]
 async fn upload_that_was_answered_early_holds_up_no_request() {
     // The server never enlarges its window of 65,535 bytes.
@@ -146,7 +145,7 @@ async fn upload_that_was_answered_early_holds_up_no_request() {
     }
 }
 
-// HTP-11
+/// Requests use HTTP/1.1, unless an operator or a preset has enabled HTTP/2.
 #[tokio::test]
 async fn error_says_how_to_turn_http2_on() {
     for protocols in [vec![b"h2".to_vec()], Vec::new()] {
@@ -158,7 +157,6 @@ async fn error_says_how_to_turn_http2_on() {
     }
 }
 
-// HTP-12
 #[tokio::test]
 async fn small_frames_wait_in_the_socket_until_they_are_read() {
     // h2 would close the connection if it had to buffer all of these.
@@ -170,7 +168,6 @@ async fn small_frames_wait_in_the_socket_until_they_are_read() {
     assert_eq!(body.collect().await.unwrap().to_bytes().len(), 24 * 20_000);
 }
 
-// HTP-12
 #[tokio::test]
 async fn floods_are_cut_off() {
     let floods: [(&str, Script); 5] = [
@@ -188,7 +185,6 @@ async fn floods_are_cut_off() {
     }
 }
 
-// HTP-5
 #[tokio::test]
 async fn unreadable_head_is_told_from_a_reset() {
     // Each `0x90` is a header from HPACK's static table, which counts as 60 bytes.
@@ -204,7 +200,6 @@ async fn unreadable_head_is_told_from_a_reset() {
     }
 }
 
-// HTP-4
 #[tokio::test]
 async fn body_ends_with_its_trailers_and_not_with_a_reset() {
     let with_trailers = Server::start(|stream| {

@@ -74,7 +74,6 @@ impl World {
     }
 }
 
-// APP-25
 #[tokio::test]
 async fn check_names_the_account_before_anything_is_stored() {
     let world = World::new().await;
@@ -102,7 +101,6 @@ async fn check_names_the_account_before_anything_is_stored() {
     assert_eq!(&request.body[..], br#"{"query":"{ me }"}"#);
 }
 
-// APP-25, APP-7
 #[tokio::test]
 async fn check_below_the_api_url_goes_only_to_a_listed_host() {
     let world = World::new().await;
@@ -117,7 +115,6 @@ async fn check_below_the_api_url_goes_only_to_a_listed_host() {
     assert!(requests(&mut api)[0].request_line.starts_with("GET /v3/me "));
 }
 
-// APP-25
 #[tokio::test]
 async fn only_a_connection_asks_for_the_scopes_of_its_account() {
     let world = World::new().await;
@@ -128,7 +125,6 @@ async fn only_a_connection_asks_for_the_scopes_of_its_account() {
     }
 }
 
-// APP-25
 #[tokio::test]
 async fn import_without_an_account_is_checked() {
     let mut world = World::new().await;
@@ -148,7 +144,7 @@ async fn import_without_an_account_is_checked() {
     assert_eq!(Vec::from_iter(requests(&mut api).iter().map(bearer)), ["a-1", "a-2"]);
 }
 
-// APP-25
+/// If an app names none, the application states whether a grant renews a connection.
 #[tokio::test]
 async fn application_says_whether_an_unnamed_account_is_the_same() {
     let world = World::without_accounts().await;
@@ -175,7 +171,6 @@ async fn application_says_whether_an_unnamed_account_is_the_same() {
     }
 }
 
-// APP-25
 #[tokio::test]
 async fn another_value_of_a_variable_is_never_the_same_account() {
     let world = World::without_accounts().await;
@@ -189,7 +184,6 @@ async fn another_value_of_a_variable_is_never_the_same_account() {
     }
 }
 
-// APP-25
 #[tokio::test]
 async fn upgraded_app_renews_only_an_occupied_name() {
     let world = World::without_accounts().await;
@@ -211,7 +205,6 @@ async fn upgraded_app_renews_only_an_occupied_name() {
     assert_eq!(world.connect_ada(json!({}), &tokens("a", "x")).await, "crm.2");
 }
 
-// APP-25
 #[tokio::test]
 async fn connection_learns_its_account_from_one_check() {
     let world = World::without_accounts().await;
@@ -236,7 +229,6 @@ async fn connection_learns_its_account_from_one_check() {
     assert_eq!(world.connect_ada(json!({}), &tokens("a-3", "x")).await, "crm.1");
 }
 
-// APP-25
 #[tokio::test]
 async fn refresh_names_the_account_and_keeps_its_token_despite_a_conflict() {
     let mut world = World::without_accounts().await;
@@ -255,7 +247,6 @@ async fn refresh_names_the_account_and_keeps_its_token_despite_a_conflict() {
     assert_eq!(world.last_form()["refresh_token"], "refresh-second");
 }
 
-// APP-32
 #[tokio::test]
 async fn grant_is_not_revoked_while_another_connection_may_have_its_account() {
     // The other app's keys, the account that a tenant has there, and whether the account `7` is then revoked.
@@ -284,7 +275,6 @@ async fn grant_is_not_revoked_while_another_connection_may_have_its_account() {
     }
 }
 
-// APP-32
 #[tokio::test]
 async fn last_of_the_unnamed_connections_revokes() {
     let mut world = World::without_accounts().await;

@@ -97,7 +97,7 @@ impl World {
     }
 }
 
-// APP-28, APP-29
+/// A change of a connection causes exactly one notification, however many hosts see it. A token refresh causes none.
 #[tokio::test]
 async fn grant_is_reported_when_it_is_kept_revoked_or_removed() {
     let world = World::new().await;
@@ -130,7 +130,8 @@ async fn grant_is_reported_when_it_is_kept_revoked_or_removed() {
     assert_eq!(application.news(&world).await, ["ada ready account_changed"]);
 }
 
-// APP-28, APP-29
+/// A connection is `rejected` once a host sees its key rejected three times in a row. It becomes `ready` again with a
+/// new key, or if the old one works again.
 #[tokio::test]
 async fn key_that_two_hosts_see_rejected_is_reported_once() {
     let world = World::with_form().await;
@@ -153,7 +154,6 @@ async fn key_that_two_hosts_see_rejected_is_reported_once() {
 }
 
 /// The operator's digest lists only 50 subjects.
-// APP-29
 #[tokio::test]
 async fn each_of_many_rejected_keys_is_reported() {
     let world = World::with_form().await;
@@ -170,7 +170,7 @@ async fn each_of_many_rejected_keys_is_reported() {
     assert_eq!(application.news(&world).await, expected);
 }
 
-// APP-28
+/// After its first rejection, a key that works only intermittently changes the status at most six times in an hour.
 #[tokio::test]
 async fn key_that_only_sometimes_works_causes_no_flood() {
     let world = World::with_form().await;
@@ -189,7 +189,6 @@ async fn key_that_only_sometimes_works_causes_no_flood() {
     assert_eq!(application.news(&world).await, ["ada rejected key_rejected"]);
 }
 
-// APP-28
 #[tokio::test]
 async fn customers_client_secret_is_rejected_by_the_token_endpoint() {
     let world = World::new().await;
@@ -211,7 +210,6 @@ async fn customers_client_secret_is_rejected_by_the_token_endpoint() {
     assert_eq!(application.news(&world).await, ["ada rejected revoked"]);
 }
 
-// APP-29
 #[tokio::test]
 async fn only_the_end_of_a_phase_is_reported() {
     let world = World::with_flows().await;
@@ -236,7 +234,7 @@ async fn only_the_end_of_a_phase_is_reported() {
     assert_eq!(application.news(&world).await, ["ada removed disconnected"]);
 }
 
-// APP-28, APP-29
+/// The first host that notices an expiry stores its notification.
 #[tokio::test]
 async fn expiry_is_reported_by_a_request_or_a_scan() {
     let world = World::new().await;
@@ -255,7 +253,6 @@ async fn expiry_is_reported_by_a_request_or_a_scan() {
     assert_eq!(application.news(&world).await, ["bob rejected expired"]);
 }
 
-// APP-29
 #[tokio::test]
 async fn change_of_the_app_is_reported_for_its_connections() {
     let world = World::new().await;
@@ -285,7 +282,6 @@ async fn change_of_the_app_is_reported_for_its_connections() {
     assert_eq!(application.news(&world).await, ["ada ready recovered", "bob ready recovered"]);
 }
 
-// APP-29
 #[tokio::test]
 async fn credential_under_the_name_of_an_app_is_not_reported() {
     let world = World::with_form().await;

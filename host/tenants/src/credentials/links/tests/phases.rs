@@ -64,7 +64,8 @@ impl World {
     }
 }
 
-// APP-11
+/// A new grant is kept only if all of its connect flows succeed, and their results agree and are acceptable. Otherwise
+/// the previous grant is restored, the new one is not revoked, and the connection's status says why.
 #[tokio::test]
 async fn refused_result_restores_the_previous_grant() {
     let mut world = World::with_flows().await;
@@ -115,7 +116,6 @@ async fn refused_result_restores_the_previous_grant() {
     assert!(world.revoked().is_empty());
 }
 
-// APP-11
 #[tokio::test]
 async fn refresh_that_a_consent_overtakes_is_restored() {
     let world = World::with_flows().await;
@@ -136,7 +136,6 @@ async fn refresh_that_a_consent_overtakes_is_restored() {
     assert_eq!(restored.session.refresh_token, next.refresh_token);
 }
 
-// APP-25
 #[tokio::test]
 async fn flow_that_names_the_account_is_told_how_to_upgrade() {
     let world = World::with_flows().await;
@@ -146,7 +145,8 @@ async fn flow_that_names_the_account_is_told_how_to_upgrade() {
     assert_eq!(world.connect_as("ada", "a1", json!([])).await, "connected");
 }
 
-// APP-12, APP-13
+/// Connecting and disconnecting do not overlap: a consent during either is refused, and disconnecting waits for
+/// connecting.
 #[tokio::test]
 async fn phases_follow_each_other_and_keep_consents_out() {
     let mut world = World::with_flows().await;
@@ -173,7 +173,6 @@ async fn phases_follow_each_other_and_keep_consents_out() {
     assert!(!world.hosts[1].credentials.record_runs(&id("ada"), &phase.id, &[]).await.unwrap());
 }
 
-// APP-12
 #[tokio::test]
 async fn forced_removal_cancels_runs_and_revokes_only_a_kept_grant() {
     let mut world = World::with_flows().await;
@@ -192,7 +191,6 @@ async fn forced_removal_cancels_runs_and_revokes_only_a_kept_grant() {
     assert_eq!(world.fixture.store.queries().work_item(run).await.unwrap().unwrap().status, api::RunStatus::Cancelled);
 }
 
-// APP-12
 #[tokio::test]
 async fn removal_during_a_refresh_revokes_the_new_token() {
     let mut world = World::with_flows().await;
@@ -215,7 +213,6 @@ async fn removal_during_a_refresh_revokes_the_new_token() {
     assert_eq!(world.revoked(), ["rotated"]);
 }
 
-// APP-13
 #[tokio::test]
 async fn another_host_finishes_an_abandoned_revocation() {
     let mut world = World::with_flows().await;
@@ -239,7 +236,6 @@ async fn another_host_finishes_an_abandoned_revocation() {
     assert_eq!(world.revoked(), ["refresh-a1"]);
 }
 
-// APP-10
 #[tokio::test]
 async fn connection_without_flows_has_no_phase() {
     let world = World::new().await;

@@ -54,7 +54,6 @@ impl World {
     }
 }
 
-// APP-24
 #[tokio::test]
 async fn account_keeps_its_connection_whatever_name_is_asked_for() {
     use ConnectionState::{Connected, Replaced};
@@ -81,7 +80,6 @@ async fn account_keeps_its_connection_whatever_name_is_asked_for() {
     assert_eq!(credentials.connected(&ada(), &crm()).len(), 3);
 }
 
-// APP-1, APP-24
 #[tokio::test]
 async fn grant_of_an_earlier_client_gives_way_to_another_account() {
     let world = World::new().await;
@@ -95,7 +93,6 @@ async fn grant_of_an_earlier_client_gives_way_to_another_account() {
     assert_eq!(world.states().await, [ConnectionState::Replaced, ConnectionState::Connected]);
 }
 
-// APP-24
 #[tokio::test]
 async fn plain_credential_under_the_name_of_an_app_is_another_account() {
     let world = World::new().await;
@@ -107,7 +104,6 @@ async fn plain_credential_under_the_name_of_an_app_is_another_account() {
     }
 }
 
-// APP-2, APP-30
 #[tokio::test]
 async fn links_of_other_names_displace_none() {
     let world = World::new().await;
@@ -119,7 +115,6 @@ async fn links_of_other_names_displace_none() {
     assert_eq!(world.consent(&world.open(&link).await, &tokens("a1", "a")).await, "connected");
 }
 
-// APP-4
 #[tokio::test]
 async fn return_url_keeps_a_parameter_of_its_own() {
     let world = World::new().await;
@@ -129,7 +124,6 @@ async fn return_url_keeps_a_parameter_of_its_own() {
     assert_eq!(query(header(&response, "location"))["connection"], "mine");
 }
 
-// APP-25, APP-30
 #[tokio::test]
 async fn slow_flow_delays_no_other_connection_and_a_refused_number_is_used_again() {
     let world = World::with_flows().await;
@@ -150,7 +144,6 @@ async fn slow_flow_delays_no_other_connection_and_a_refused_number_is_used_again
     assert_eq!(world.states().await, [ConnectionState::Connected; 2]);
 }
 
-// APP-24, APP-32
 #[tokio::test]
 async fn erasure_follows_the_disconnect_on_any_host() {
     use ConnectionState::{Connected, Deleted, Disconnected};
@@ -185,7 +178,6 @@ async fn erasure_follows_the_disconnect_on_any_host() {
     assert_eq!(world.connect_named("work", "a").await, "connected work crm.4");
 }
 
-// APP-9
 #[tokio::test]
 async fn forced_removal_reaches_an_unreadable_grant_but_no_other_credential() {
     let world = World::new().await;
@@ -223,14 +215,12 @@ async fn connect_many(count: u32) {
     assert_eq!((excerpt.0.len(), excerpt.implied()), (3, credentials.roster(&ada(), &crm()).implied()));
 }
 
-// APP-22, APP-30
 #[tokio::test]
 async fn connections_that_are_made_at_once_all_succeed() {
     connect_many(48).await;
 }
 
 mod extended {
-    // APP-30
     #[tokio::test]
     async fn thousand_connections_that_are_made_at_once_all_succeed() {
         super::connect_many(1_000).await;
