@@ -80,7 +80,7 @@ impl AccessControl {
                 resources.verify_token(presented).ok_or(ApiError::Unauthorized)?
             }
         };
-        // A rewind brings back the tokens that were revoked in the lost commits (REW-9).
+        // A rewind brings back the tokens that were revoked in the lost commits.
         if resources.is_token_suspended(presented) {
             let reason = "this token is from before a rewind of the database, which may have undone its revocation: an \
                           operator must review it with `admin.token`, and run `forebay rewind --resume-tokens`";

@@ -1,4 +1,4 @@
-//! The audit log: records every request that may change something (ACC-5), and reads of payloads (ACC-18).
+//! The audit log: records every request that may change something, and reads of payloads.
 //!
 //! `endpoint` creates an [`Audit`] for each such request. For a change, it calls [`Audit::begin`] before the handler
 //! and [`Audit::finish`] after it. For a read, it calls [`Audit::record_read`]. Entries count against the storage quota
@@ -228,7 +228,7 @@ fn entry_id(deps: &AdminDeps, operation: &Operation, caller: &Caller, at: Timest
         return AuditId::new(at, deps.env.id_entropy());
     }
     // `check_quota` never refuses a request that could reduce the usage, so the entries of those need another bound.
-    // Within a period, they all get the same ID, and each overwrites the previous one (QUO-4).
+    // Within a period, they all get the same ID, and each overwrites the previous one.
     let period = Timestamp::from_millis(at.as_millis() / RUNAWAY_PERIOD_MS * RUNAWAY_PERIOD_MS);
     let digest = Sha256::digest(format!("{} {}", caller.name, operation.id));
     AuditId::new(period, std::array::from_fn(|index| digest[index]))
@@ -262,7 +262,7 @@ pub(crate) fn is_unaudited_dry_run(operation: &Operation, uri: &Uri) -> bool {
         && uri.query().unwrap_or_default().split('&').any(|pair| pair == "dry_run=true")
 }
 
-/// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). A tenant that
+/// Refuses a request whose entry would add to the usage of a tenant that is far over its quota. A tenant that
 /// has only just reached its quota can still repair its destinations and rotate its secrets.
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
     // These operations find, stop or delete whatever is filling the quota, so they are always allowed. `set_gate`

@@ -1,4 +1,4 @@
-//! Finds the tokens of callback URLs in the JSON of a response, and replaces them with asterisks (ACC-14).
+//! Finds the tokens of callback URLs in the JSON of a response, and replaces them with asterisks.
 //!
 //! A flow can create a callback URL, `…/callbacks/TOKEN`, and give it to another service. Whoever knows the token can
 //! resume the run, so `redact::callback_urls` passes every response to a caller other than an operator through

@@ -1,4 +1,4 @@
-//! Encrypts the page cursors of a tenant's searches (ACC-2).
+//! Encrypts the page cursors of a tenant's searches.
 //!
 //! The lists of events, runs and messages scan a bounded window of an index that all tenants share. The cursor is the
 //! last ID scanned, which can be that of another tenant's row. A keyed permutation of the 16 bytes hides that ID. It

@@ -6,7 +6,7 @@
 //! apply intake's limits. Those requests are an application's messages, signals and starts of flows. A *tenant's
 //! request* is one whose token is limited to a tenant.
 //!
-//! Invariants (ACC-8):
+//! Invariants:
 //! - A request takes its permit only once its body has arrived and it has [waited](Operation::waits), so a slow client
 //!   cannot occupy a permit.
 //! - A tenant's request runs to its end even if the client disconnects. The database would go on working for a
@@ -253,7 +253,7 @@ impl Endpoint {
                 return Ok(response);
             }
             // The dry run needs an entry after all: it was refused, or its response quotes the recorded steps of a run,
-            // which counts as reading payloads (ACC-18).
+            // which counts as reading payloads.
             audit.begin(tenant.clone(), &json).await?;
         }
         if !is_read {
@@ -302,7 +302,7 @@ impl Endpoint {
         Ok(tenant)
     }
 
-    /// Checks an application's request again without the role `application`, unless it is about a customer (ACC-20).
+    /// Checks an application's request again without the role `application`, unless it is about a customer.
     /// The handler then gets the caller without that role too.
     fn confine_to_customers(
         &self,

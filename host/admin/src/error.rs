@@ -128,7 +128,7 @@ impl ApiError {
     }
 
     /// If `response` reports a failure of the store, replaces its message with a generic one. The original can name the
-    /// database's address and user, which a tenant must not see (ACC-11).
+    /// database's address and user, which a tenant must not see.
     pub(crate) fn hide_store_details(response: Response) -> Response {
         let hidden = [error_codes::STORE_UNAVAILABLE, error_codes::STORE_UNKNOWN, error_codes::STORE_UNUSABLE];
         let Some(code) = response.extensions().get::<Code>().copied().filter(|code| hidden.contains(code)) else {

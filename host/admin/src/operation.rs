@@ -72,7 +72,7 @@ pub(crate) struct Operation {
     pub(crate) audit: Option<&'static [&'static str]>,
 }
 
-/// A query parameter or body field that only some of an operation's callers may set (ACC-16).
+/// A query parameter or body field that only some of an operation's callers may set.
 pub(crate) struct RestrictedOption {
     pub(crate) name: &'static str,
     pub(crate) role: Role,
@@ -101,7 +101,7 @@ pub(crate) enum Class {
     /// An application's change to one of its messages or runs. It is audited only if an operator makes it.
     Application,
     /// A message, flow or signal from an application. Its handler reads the body under the same limits on memory and
-    /// concurrency as a webhook, which replace the API's limits (SND-3). It too is audited only if an operator makes
+    /// concurrency as a webhook, which replace the API's limits. It too is audited only if an operator makes
     /// it.
     Send,
 }
@@ -327,7 +327,7 @@ impl Operation {
 
     /// Records the values of these body fields and query parameters in the audit log. They must not hold secrets.
     ///
-    /// A `GET` is audited only if it declares this, which it must if it returns payloads (ACC-18).
+    /// A `GET` is audited only if it declares this, which it must if it returns payloads.
     pub(crate) fn audit_values(self, names: &'static [&'static str]) -> Self {
         Self { audit: Some(names), ..self }
     }

@@ -1,16 +1,16 @@
 //! Removes from a response what its caller must not see. Handlers call these functions just before they respond.
 //!
 //! There are three rules:
-//! - **A tenant's token sees nothing that a shared destination has returned** (ACC-9). A shared destination is one that
+//! - **A tenant's token sees nothing that a shared destination has returned**. A shared destination is one that
 //!   the operator has configured for all tenants. Its responses can echo a secret of its URL, or carry data of other
 //!   tenants. A tenant gets their statuses, but neither their content nor the *diagnostics* of a flow that has seen it:
 //!   the flow's log, note, progress and failure message. Masking the secrets would not be enough, because it finds only
 //!   verbatim copies, and confirms guesses at what it masks. A flow's result, and its response to a webhook, are not
 //!   hidden, since the flow has chosen to give them to the tenant.
-//! - **A token without the role `read` sees no payloads** (ACC-2). Of an absolute URL, which is often a credential, it
-//!   gets only the origin (URL-2). A *monitor*, whose token has the role `monitor` but not `read`, can list everything,
-//!   so it also loses the keys, tags and results that derive from payloads (ACC-17).
-//! - **Only operators see callback URLs** (ACC-14), because whoever knows one can send a signal to its run.
+//! - **A token without the role `read` sees no payloads**. Of an absolute URL, which is often a credential, it
+//!   gets only the origin. A *monitor*, whose token has the role `monitor` but not `read`, can list everything,
+//!   so it also loses the keys, tags and results that derive from payloads.
+//! - **Only operators see callback URLs**, because whoever knows one can send a signal to its run.
 //!
 //! Callback URLs are masked instead of withheld, because a flow can put one into any request, message or log, and
 //! withholding all of those would leave nothing to see. A child's failure is withheld from a tenant, because it may
@@ -40,7 +40,7 @@ const NEEDS_READ: &str = "(hidden from tokens without the role `read`)";
 pub(crate) const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
 
 /// For a tenant's token, replaces the sort key of a message with its time of creation. The real key is a sequence
-/// number that tenants share, and would reveal how many messages the other tenants send (ACC-2).
+/// number that tenants share, and would reveal how many messages the other tenants send.
 pub(crate) fn position(caller: &Caller, message: &mut api::MessageSummary) {
     if caller.tenant.is_some() {
         message.position = message.created_at.as_millis().unsigned_abs();
@@ -97,7 +97,7 @@ pub(crate) fn lane(caller: &Caller, lane: &mut api::LaneView) {
     }
 }
 
-/// Removes what a flow has computed from its payloads, beyond what [`run`] hides from a token that may not read (ACC-17).
+/// Removes what a flow has computed from its payloads, beyond what [`run`] hides from a token that may not read.
 pub(crate) fn run_payloads(run: &mut api::Execution) {
     run.result = None;
     run.progress = None;
@@ -222,7 +222,7 @@ pub(crate) async fn runs(
     let mut runs = Vec::new();
     let mut with_diagnostics = Vec::new();
     for StoredRun { mut listed, start, .. } in stored {
-        // An application's list must not have the runs of the operator's own tenants (ACC-20).
+        // An application's list must not have the runs of the operator's own tenants.
         let is_starter = !caller.serves_customers()
             || caller.has_role_in(deps.services()?.resources().tenants(), &listed.run.tenant, Role::Send);
         if !is_starter && !caller.has_role(Role::Monitor) {
@@ -354,7 +354,7 @@ fn is_child_failure(kind: StepKind, error: &StepError) -> bool {
     kind == StepKind::Call && error.kind == StepErrorKind::Failed
 }
 
-/// Leaves only the IDs and routes of the events that differ, for a token that may not read (ACC-21).
+/// Leaves only the IDs and routes of the events that differ, for a token that may not read.
 pub(crate) fn preview(caller: &Caller, mut preview: api::Preview) -> api::Preview {
     if caller.has_role(Role::Read) {
         return preview;

@@ -1,4 +1,4 @@
-//! Bounds the memory of responses that clients have not read yet (ACC-8).
+//! Bounds the memory of responses that clients have not read yet.
 //!
 //! `endpoint` calls [`ResponseBudget::admit`] before a handler runs, and [`ResponsePermit::attach`] on its response.
 //! The response then counts against its caller's share until the last byte is written or the connection closes. The

@@ -1,4 +1,4 @@
-//! Authorization by role and tenant (ACC-2).
+//! Authorization by role and tenant.
 //!
 //! Each operation declares a [`Role`] and a [`Scope`], which [`Caller::check`] and [`confine`] enforce. To a token that
 //! is limited to a tenant, the rows of other tenants do not exist.
@@ -7,9 +7,9 @@
 //! API for its customers, the tenants, and has lesser roles such as `send` and `connect`.
 //!
 //! The tenants in the configuration file are the operator's own, and a customer could sign up under such a name, as
-//! `default`. The role `application` therefore does not count in them, unless its token is limited to one (ACC-20).
+//! `default`. The role `application` therefore does not count in them, unless its token is limited to one.
 //!
-//! To change a row, a caller also needs the rights to whatever contains it (ACC-10): a message that a flow has emitted
+//! To change a row, a caller also needs the rights to whatever contains it: a message that a flow has emitted
 //! is part of its run, and runs, state and settings are part of their pack. [`confine`] and `Batch::confine` apply this
 //! rule to every operation, through [`check_change_rights`] and [`check_pack`].
 //!
@@ -114,7 +114,7 @@ impl Caller {
         if self.is_operator() { Author::Operator { force: false } } else { Author::Tenant }
     }
 
-    /// Returns `true` if the caller may see every run and message, but not their payloads (ACC-17).
+    /// Returns `true` if the caller may see every run and message, but not their payloads.
     pub(crate) fn only_monitors(&self) -> bool {
         self.has_role(Role::Monitor) && !self.has_role(Role::Read)
     }
@@ -278,7 +278,7 @@ pub(crate) fn not_a_customer(tenant: &TenantName) -> ApiError {
     ))
 }
 
-/// Returns `true` if the role `send` suffices for a request about the run `id` (ACC-15).
+/// Returns `true` if the role `send` suffices for a request about the run `id`.
 ///
 /// That role may read every run that it could have started, now or when the run began: the runs of the flows in
 /// `api.flows`, and those of the schedules that work for a tenant's account at a provider. It may cancel only the

@@ -1,4 +1,4 @@
-//! Everything that the token of a tenant may do (ACC-16, ACC-19). Whatever is not allowed here is refused.
+//! Everything that the token of a tenant may do. Whatever is not allowed here is refused.
 //!
 //! [`ALLOWED`] lists the operations and their options, and is checked before any handler runs. Handlers then call the
 //! `check_*` functions below it, which say which runs, messages and gates are the tenant's own. The others belong to a

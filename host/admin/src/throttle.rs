@@ -1,4 +1,4 @@
-//! Logs and throttles requests with a wrong, revoked or expired token (ACC-13).
+//! Logs and throttles requests with a wrong, revoked or expired token.
 //!
 //! `access` always checks a token first, and calls [`Throttle::refuse`] only if that fails. Nobody can therefore lock
 //! out a valid token, even from the same proxy address. This lets all clients share one rate limit (a token bucket),

@@ -1,4 +1,4 @@
-//! Limits on the requests that wait for the end of a run (RUN-2).
+//! Limits on the requests that wait for the end of a run.
 //!
 //! A request that starts or shows a run can pass `wait_ms`, and then stays open for up to a minute. Such requests would
 //! use up the API's ordinary limit on concurrent requests, so `endpoint` and `handlers::start` count them here instead.

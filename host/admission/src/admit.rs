@@ -319,7 +319,7 @@ impl Intake {
         Ok(Outcome::Accepted(accepted, entry))
     }
 
-    /// Answers a handshake that brings a secret, without trusting that (ADM-12).
+    /// Answers a handshake that brings a secret, without trusting that.
     async fn answer_offer(&self, offer: Offer, entry: &RouteEntry, deadline: Instant) -> Result<Outcome, Rejection> {
         match offer {
             Offer::ToConfirm(secret) => {
@@ -363,7 +363,7 @@ impl Intake {
         self.store_webhook(webhook, permit, span, deadline).await
     }
 
-    /// Ties a one-time token to its body, unless it has another (ADM-10). The provider can still retry that body.
+    /// Ties a one-time token to its body, unless it has another. The provider can still retry that body.
     async fn spend(&self, token: TokenUse, tenant: &TenantName, deadline: Instant) -> Result<(), Rejection> {
         // The row belongs to no tenant, so the store would not refuse it.
         if self.options.tenants.level(tenant) >= QuotaLevel::Reached {

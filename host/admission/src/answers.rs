@@ -1,4 +1,4 @@
-//! Waits for the response of a flow, on behalf of the caller whose webhook started it (ANS-1, ANS-2).
+//! Waits for the response of a flow, on behalf of the caller whose webhook started it.
 //!
 //! A route can declare that its flow chooses the HTTP response, as a chat command needs. Once the webhook is durable,
 //! intake calls [`Answers::wait`], which gets that response from the store when the run has recorded it. If there is

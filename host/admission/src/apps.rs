@@ -1,4 +1,4 @@
-//! Finds the connection of an event on the route of an app, and gives parked events to it (APP-15, APP-19).
+//! Finds the connection of an event on the route of an app, and gives parked events to it.
 //!
 //! Each event at an app's route names an account at the provider, and belongs to the connection that has that account.
 //! An event that no tenant can take yet is parked until [`Apps::hand_over`] admits it for a tenant.
@@ -67,7 +67,7 @@ pub struct Apps {
     pub(super) findings: Arc<Mutex<Vec<Finding>>>,
     /// What the connected accounts of each app had parked in that pass. The store does not know who owns an account.
     pub(super) connected: Arc<Mutex<BTreeMap<CredentialName, Amount>>>,
-    /// The tenants whose accounts had together parked, in that pass, what one account may (APP-18).
+    /// The tenants whose accounts had together parked, in that pass, what one account may.
     pub(super) full_tenants: Arc<Mutex<BTreeSet<TenantRoute>>>,
     dropped: Arc<Mutex<BTreeMap<CredentialName, Dropped>>>,
     pub(super) offers: Arc<Mutex<Offers>>,
@@ -155,7 +155,7 @@ impl Apps {
         key.is_some_and(|key| self.full_tenants.lock().contains(&key))
     }
 
-    /// Reports events of unknown accounts that are acknowledged without being stored (APP-18).
+    /// Reports events of unknown accounts that are acknowledged without being stored.
     pub(super) fn record_dropped(&self, app: &CredentialName, events: usize) {
         counter!(PARKING, "outcome" => "dropped").increment(events as u64);
         if events == 0 {
@@ -235,7 +235,7 @@ impl Apps {
     /// Returns the secrets of a route of `app`.
     ///
     /// The app's OAuth2 client secret must neither sign a value that the caller of a handshake chooses, nor be put into
-    /// a URL (ADM-9), and it names no sender of a JSON Web Token. Such routes therefore need separate webhook secrets.
+    /// a URL, and it names no sender of a JSON Web Token. Such routes therefore need separate webhook secrets.
     pub(super) fn secrets(&self, app: &CredentialName, route: &Route) -> Result<Arc<[Secret]>, TenantError> {
         if route.signing_handshake().is_some()
             || matches!(route.verification, Verification::QueryToken { .. } | Verification::Jwt { .. })

@@ -1,17 +1,17 @@
-//! The admission budget: limits on authenticated requests that are waiting for the store (ADM-1).
+//! The admission budget: limits on authenticated requests that are waiting for the store.
 //!
 //! Each request takes a [`RequestPermit`] for itself and its bytes. If there is no room, it gets a `503` at once
 //! instead of queueing, which bounds memory when the database is slow. Webhooks have one [`Budget`], and the send API
 //! another. The route of an app also gets events of [unknown accounts](forebay_core::model::parking).
 //!
 //! Invariants:
-//! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong that (ADM-8).
-//! - If there are several tenants, each must leave part of the budget free for the others (ADM-8).
+//! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong that.
+//! - If there are several tenants, each must leave part of the budget free for the others.
 //! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants. They
-//!   share it as tenants share theirs, so that one account's flood takes nothing from another (APP-18).
+//!   share it as tenants share theirs, so that one account's flood takes nothing from another.
 //! - A permit is released on drop, and lives as long as the body it accounts for.
 //! - Tenants take turns at the cores that process large bodies, and at entering the queue of the store's writer. That
-//!   queue is served in order, so it must stay short for a small request not to wait behind large ones (SHR-4).
+//!   queue is served in order, so it must stay short for a small request not to wait behind large ones.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The task that hands over parked events once a tenant can take them, and reports those that pile up (APP-19).
+//! The task that hands over parked events once a tenant can take them, and reports those that pile up.
 //!
 //! *Handing over* admits a [parked](forebay_core::model::parking) event for its tenant.
 //!

@@ -95,7 +95,7 @@ pub(super) fn reply_to_body<'s>(
         }
     };
     let Ok([kind, value]) = pointer::find(body, fields.map(Some)) else { return Ok(None) };
-    // A signed body that is not a well-formed handshake is stored like any other (ADM-7).
+    // A signed body that is not a well-formed handshake is stored like any other.
     let value = value.filter(|value| value.len() <= CHALLENGE_BYTES_MAX);
     match (handshake, kind.as_deref(), value) {
         (Handshake::Slack, Some("url_verification"), Some(challenge)) => Ok(Some(HandshakeReply::Text(challenge))),
@@ -117,7 +117,7 @@ fn is_heartbeat(body: &[u8]) -> bool {
         && serde_json::from_slice::<Value>(body).is_ok_and(|body| body == json!({"events": []}))
 }
 
-/// An unsigned request that brings what it claims to be the route's secret. Anyone can send one (ADM-12).
+/// An unsigned request that brings what it claims to be the route's secret. Anyone can send one.
 pub(super) enum Offer {
     /// It gets this reply only while a step is registering the route.
     DuringRegistration(HandshakeReply),

@@ -1,4 +1,4 @@
-//! A cache of the public keys with which issuers sign JSON Web Tokens (ADM-11).
+//! A cache of the public keys with which issuers sign JSON Web Tokens.
 //!
 //! Keys are fetched when a request needs one that is unknown or old. That request is not authenticated yet, so:
 //! - URLs come only from manifests, which also bounds the cache, and the address guard applies to them.

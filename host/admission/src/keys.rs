@@ -4,7 +4,7 @@
 //! about, so that the runs for one object can execute in order. A rule reads a header, a form field or a JSON pointer.
 //! An [`Anomaly`] is a flag that is stored with the event, to show that something was unusual.
 //!
-//! The request is already authenticated, so extraction never fails (ADM-7):
+//! The request is already authenticated, so extraction never fails:
 //! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.
 //! - If the body is a form whose only field is `payload`, pointers refer to that field's JSON.

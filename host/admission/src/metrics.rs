@@ -1,4 +1,4 @@
-//! Intake metrics (OBS-1). Handles are cached because a lookup by label would dominate per-request bookkeeping.
+//! Intake metrics. Handles are cached because a lookup by label would dominate per-request bookkeeping.
 //!
 //! Some values are also recorded in `Count` and `Latency`. Unlike metrics, those can be read back, and the console's
 //! charts are drawn from them.

@@ -1,4 +1,4 @@
-//! The secrets that handshakes have offered to this host, for an administrator to confirm (ADM-12).
+//! The secrets that handshakes have offered to this host, for an administrator to confirm.
 //!
 //! Anyone can make an offer, so offers verify nothing, are bounded, and stay in memory. The administrator enters one at
 //! the provider, which accepts only its own, and then stores it as the route's secret.

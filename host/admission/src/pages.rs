@@ -1,4 +1,4 @@
-//! Divides the events of a request into *pages*, each of which is stored in one transaction (ADM-6).
+//! Divides the events of a request into *pages*, each of which is stored in one transaction.
 //!
 //! Other requests get their turn at the store between two pages, so a long batch delays them no more than a short one.
 //! A request's pages are stored in order, and none after one that has failed.

@@ -1,4 +1,4 @@
-//! Masks the secrets in the query of a request, before the query is stored with its event (FWD-4).
+//! Masks the secrets in the query of a request, before the query is stored with its event.
 //!
 //! Flows and operators can read a stored query, and some providers put their token or signature into it. This module
 //! says which parameters a route or a run's callback URL knows to be secret, and [`retain`] masks their values.

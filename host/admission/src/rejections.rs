@@ -69,7 +69,7 @@ impl RejectionLog {
         entries.into_iter().take(limit).cloned().collect()
     }
 
-    /// Drops the entries of erased tenants, so that a new tenant of the same name does not see them (TEN-6).
+    /// Drops the entries of erased tenants, so that a new tenant of the same name does not see them.
     pub fn forget_erased(&self, tenants: &TenantDirectory) {
         self.groups.lock().retain(|key, _| {
             let current = key.tenant.as_ref().and_then(|name| tenants.get(name));

@@ -12,7 +12,7 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Body;
 
-/// Maximum `Retry-After` in seconds. The minimum is 1 (ADM-2).
+/// Maximum `Retry-After` in seconds. The minimum is 1.
 const RETRY_AFTER_SECONDS_MAX: u16 = 30;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -216,7 +216,7 @@ pub(super) struct Accepted {
     pub(super) dedup: DedupStatus,
 }
 
-/// What became of the events of a request to an app's route. It identifies neither tenants nor Events (APP-16).
+/// What became of the events of a request to an app's route. It identifies neither tenants nor Events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Distribution {
     /// New Events of tenants.
@@ -225,7 +225,7 @@ pub(super) struct Distribution {
     pub(super) duplicates: usize,
     pub(super) parked: usize,
     /// Events of accounts that no tenant has connected, for which there was no room to park them. They are lost, but
-    /// acknowledged, so that they cannot fail the request for the other accounts (APP-18).
+    /// acknowledged, so that they cannot fail the request for the other accounts.
     pub(super) dropped: usize,
 }
 
@@ -245,14 +245,14 @@ pub(super) enum DedupStatus {
     Duplicate,
 }
 
-/// Builds the default response to a durable webhook (ADM-3, ADM-5).
+/// Builds the default response to a durable webhook.
 pub(super) fn accepted(Accepted { receipt_id, events, dedup, .. }: &Accepted) -> Response<Full<Bytes>> {
     let events = Vec::from_iter(events.iter().map(|event| format!(r#""{event}""#))).join(",");
     let duplicate = *dedup == DedupStatus::Duplicate;
     json(StatusCode::ACCEPTED, format!(r#"{{"receipt":"{receipt_id}","events":[{events}],"duplicate":{duplicate}}}"#))
 }
 
-/// Builds a response that a manifest or a flow has chosen (ANS-1). Its status and headers were validated when it was
+/// Builds a response that a manifest or a flow has chosen. Its status and headers were validated when it was
 /// chosen, so the conversions here do not fail.
 pub(super) fn chosen(StepResponse { status, headers, body, .. }: &StepResponse) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.clone()));
@@ -263,7 +263,7 @@ pub(super) fn chosen(StepResponse { status, headers, body, .. }: &StepResponse) 
     protect(response)
 }
 
-/// Adds [`PROTECTIVE_HEADERS`] to a response whose content a pack, a tenant or the sender influences (ANS-3).
+/// Adds [`PROTECTIVE_HEADERS`] to a response whose content a pack, a tenant or the sender influences.
 fn protect(mut response: Response<Full<Bytes>>) -> Response<Full<Bytes>> {
     let has_body = !response.body().is_end_stream();
     let headers = response.headers_mut();

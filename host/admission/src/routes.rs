@@ -224,7 +224,7 @@ pub enum RouteError {
     },
 }
 
-/// Error returned when two routes cannot both be served, because they share a path or a secret (ADM-9).
+/// Error returned when two routes cannot both be served, because they share a path or a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RouteConflict(String);

@@ -1,5 +1,5 @@
-//! Applies intake's admission rules to what applications submit through the API: messages, flows and signals (SND-3,
-//! RUN-1). All of them count as *sends*.
+//! Applies intake's admission rules to what applications submit through the API: messages, flows and signals. All of
+//! them count as *sends*.
 //!
 //! The admin API calls [`SendAdmission::receive`] to read a body under a permit of the budget. It parses the body, and
 //! passes the permit back to store the result.

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Elements are never re-serialized. Each is a slice of the body, preserving numbers, member order and whitespace.
 //! - No element is dropped. Whatever cannot be split becomes one event, which is flagged with an `Anomaly`, because the
-//!   content of an authentic webhook is never a reason to reject it (ADM-7). Only its size is.
+//!   content of an authentic webhook is never a reason to reject it. Only its size is.
 
 use std::fmt;
 

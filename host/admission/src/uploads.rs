@@ -1,11 +1,11 @@
-//! Memory for bodies that are not yet authenticated (ADM-8).
+//! Memory for bodies that are not yet authenticated.
 //!
 //! A signature can only be checked once the whole body has arrived, so intake reserves each body's memory from this
 //! pool as it reads. Anyone can start an upload, so occupying this memory must not deny it to others. When it runs out,
 //! the oldest incomplete upload is evicted. To displace an honest upload, other clients must therefore fill the whole
 //! pool within the time that this upload takes.
 //!
-//! The uploads of tenants that have more than their share are evicted first (SHR-5). An upload counts as incomplete
+//! The uploads of tenants that have more than their share are evicted first. An upload counts as incomplete
 //! until its verification starts. Uploads to a route that all tenants share count together as one more tenant.
 
 use std::collections::hash_map::Entry;

@@ -127,8 +127,8 @@ impl Submission {
         let mut now = self.time.trusted;
         let mut verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
         // After a sudden jump of the wall clock, the host does not yet know which time is right: `trusted` continues
-        // from before the jump, and `shown` is what the clock says. The sender's signed timestamp may agree with either
-        // (TL-14). Everything that is stored uses `trusted`.
+        // from before the jump, and `shown` is what the clock says. The sender's signed timestamp may agree with
+        // either. Everything that is stored uses `trusted`.
         if matches!(verdict, Err(Rejection::SignatureStale)) && self.time.shown != now {
             now = self.time.shown;
             verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
@@ -189,7 +189,7 @@ impl Submission {
 
     /// Like [`Self::to_webhook`], but groups the events by account.
     ///
-    /// Each group is numbered as if it had been the whole batch, so that it reveals nothing about the others (APP-16).
+    /// Each group is numbered as if it had been the whole batch, so that it reveals nothing about the others.
     /// It also has the headers that the route's rules read. An event that no tenant can take yet is parked, and the
     /// rules are applied to it again when it is handed to its tenant.
     pub(super) fn to_accounts(&self, app: &AppRoute) -> Result<Vec<AccountEvents>, Rejection> {
@@ -238,7 +238,7 @@ impl Submission {
     /// Returns `true` if `rule` reads a header of this request that its signature does not cover.
     ///
     /// The signature then proves only that the provider has signed these bytes, for any purpose. An app's client secret
-    /// also signs queries and tokens that customers get to see, so the body must at least look like a webhook (APP-21).
+    /// also signs queries and tokens that customers get to see, so the body must at least look like a webhook.
     fn has_unsigned_account(&self, rule: &KeyRule) -> bool {
         let Verification::Signature { scheme, .. } = &self.entry.route.verification else { return false };
         let is_signed = |name: &HeaderName| scheme.signed.contains(&SignedPart::Header(name.clone()));

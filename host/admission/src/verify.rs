@@ -1,4 +1,4 @@
-//! Authenticates requests against a route's secrets (ADM-4).
+//! Authenticates requests against a route's secrets.
 //!
 //! Schemes are data ([`Verification`]), so there are no per-provider code paths.
 //!

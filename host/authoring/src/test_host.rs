@@ -1,4 +1,4 @@
-//! The simulated host on which a pack's unit tests run its flows, through the `TestHost` of either SDK (GST-15).
+//! The simulated host on which a pack's unit tests run its flows, through the `TestHost` of either SDK.
 //!
 //! A client sends a `Request` with commands, and receives a `report` of all that its flows have done. Both are JSON. The
 //! commands play entries as a fixture does, so the built pack runs under the executor's and the publisher's own code.

@@ -1,4 +1,4 @@
-//! Turns a core module for WASI preview 1 into a component that imports no WASI (GST-14).
+//! Turns a core module for WASI preview 1 into a component that imports no WASI.
 //!
 //! An adapter forwards time, randomness and output to the connector's own imports. Everything else fails.
 

@@ -366,7 +366,7 @@ impl Bulk {
     }
 
     /// Refuses to change anything by a key alone, because the same key, such as `42`, can identify an order in one flow
-    /// and a customer in another. `missing` names the options that would make it unambiguous (ERA-5).
+    /// and a customer in another. `missing` names the options that would make it unambiguous.
     fn check_key(&self, missing: Option<&str>) -> Result<(), CliError> {
         match missing {
             Some(options) if !self.dry_run => Err(CliError::Usage(format!(

@@ -1,4 +1,4 @@
-//! `forebay certify`: tests whether this machine meets the bounds in the configuration's `[envelope]` (DRR-9).
+//! `forebay certify`: tests whether this machine meets the bounds in the configuration's `[envelope]`.
 //!
 //! The command starts a temporary host, and puts it under the worst case of the envelope's load.
 //!
@@ -105,7 +105,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let secrets = dir.path().join("secrets");
     std::fs::create_dir(&secrets)?;
     // Runs derive their random values from a stored secret, which this key encrypts. A host on a database server does
-    // not generate the key, and executes no run without it (RND-4).
+    // not generate the key, and executes no run without it.
     let mut key = [0; 32];
     Env::system().entropy.fill(&mut key);
     std::fs::write(secrets.join(ENCRYPTION_KEY_FILE), data_encoding::BASE64.encode(&key))?;

@@ -177,7 +177,7 @@ pub(super) enum RunSearch {
 }
 
 impl RunSelection {
-    /// Returns the options that must accompany `--key`, because the same key can identify unrelated things (ERA-5).
+    /// Returns the options that must accompany `--key`, because the same key can identify unrelated things.
     ///
     /// For example, `42` may be a customer on one route and an order on another, and a bulk command would change both.
     pub(super) fn missing_for_key(&self) -> Option<&'static str> {
@@ -233,7 +233,7 @@ pub(super) struct MessageFilter {
 }
 
 impl MessageFilter {
-    /// Returns the options that must accompany `--key`, because the same key can identify unrelated things (ERA-5).
+    /// Returns the options that must accompany `--key`, because the same key can identify unrelated things.
     pub(super) fn missing_for_key(&self) -> Option<&'static str> {
         let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.destination.is_none());
         is_vague.then_some("--key-kind and --destination")

@@ -146,7 +146,7 @@ pub(super) async fn serve(
 /// Starts a host. With a `retry_delay`, tries again for as long as the store fails.
 ///
 /// Exiting instead would delay the recovery from an outage, because Docker and Kubernetes wait longer and longer before
-/// they restart a process that keeps exiting (PRG-2).
+/// they restart a process that keeps exiting.
 async fn start(config: Config, launch: LaunchOptions, retry_delay: Option<Duration>) -> Result<RunningApp, StartError> {
     loop {
         let result = Box::pin(App::start(config.clone(), launch.clone())).await;

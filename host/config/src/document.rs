@@ -207,7 +207,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// Lists the problems of `document` without quoting its values (OBS-3), and then the `warnings`.
+    /// Lists the problems of `document` without quoting its values, and then the `warnings`.
     fn new(mut report: Report, document: &Value, warnings: Vec<String>) -> Self {
         report.unquote(document);
         Self { problems: [report.into_messages(), warnings].concat() }

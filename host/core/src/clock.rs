@@ -1,4 +1,4 @@
-//! Decides whether to believe a wall clock that has jumped (TL-3, TL-14).
+//! Decides whether to believe a wall clock that has jumped.
 //!
 //! A host passes every reading of its own clock and of the database's through [`ClockJumps::observe`].
 //!
@@ -13,7 +13,7 @@
 //! message, waits until both times have reached it.
 //!
 //! A jump of the clock that the store uses is only *approved* here. It is accepted once the store has shifted the
-//! stored ends of all delays by the size of the jump, and has recorded the jump (TL-15). The *store* is the host's
+//! stored ends of all delays by the size of the jump, and has recorded the jump. The *store* is the host's
 //! database, and its clock is the database server's if hosts share that, and otherwise the host's own.
 //!
 //! Hosts that share a database each keep a *heartbeat* there: an expiry time that they renew, with the size of any jump

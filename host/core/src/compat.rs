@@ -154,15 +154,15 @@ pub struct LegacyExecution {
 /// The decision for a WorkItem whose Event was also offered to legacy workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// Write [`LegacyExecution::FENCED`] and proceed, in one transaction (OWN-2, OWN-3).
+    /// Write [`LegacyExecution::FENCED`] and proceed, in one transaction.
     Transfer,
-    /// Proceed without writing the Event, which the pack already owns (OWN-4).
+    /// Proceed without writing the Event, which the pack already owns.
     Owned,
-    /// Try again later, because a legacy worker holds the Event (OWN-3).
+    /// Try again later, because a legacy worker holds the Event.
     Wait,
-    /// Copy this outcome to the WorkItem without running it (OWN-5).
+    /// Copy this outcome to the WorkItem without running it.
     Converge(LegacyStatus),
-    /// Do nothing, because the fence was overwritten and either side may have run the Event (OWN-4).
+    /// Do nothing, because the fence was overwritten and either side may have run the Event.
     Refuse,
 }
 
@@ -198,7 +198,7 @@ impl LegacyExecution {
         }
     }
 
-    /// Returns the state under which statistics count the Event, or `None` if they count its WorkItem (STA-2).
+    /// Returns the state under which statistics count the Event, or `None` if they count its WorkItem.
     ///
     /// An Event that both sides can claim must be counted once, normally by the side that owns it.
     /// `is_active_projection` says that its route keeps only the latest event of a source, and that its WorkItem is the

@@ -1,4 +1,4 @@
-//! The rule by which tenants share a resource: how much of it each may hold at once (SHR-1, SHR-2).
+//! The rule by which tenants share a resource: how much of it each may hold at once.
 //!
 //! The unit is the caller's choice, such as requests, connections or bytes. Nothing is ever taken back from a holder,
 //! and it may hold on for as long as it likes. A holder's *weight* is its configured share relative to the others. A

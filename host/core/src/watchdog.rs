@@ -1,4 +1,4 @@
-//! What the watchdog measures, and how often it may repair (OBS-9).
+//! What the watchdog measures, and how often it may repair.
 //!
 //! The watchdog is a background task that looks for work which is due, has no recorded reason to wait, and still makes
 //! no progress. Such work becomes a *stall* after [`STALL_AFTER`], and is then reported and repaired.

@@ -1,4 +1,4 @@
-//! Decides which connection each request, message, read and named child of a run is for (APP-24, APP-31).
+//! Decides which connection each request, message, read and named child of a run is for.
 //!
 //! This follows the guest and precedes the commit, which stores the run's [`AccountStamp`] if it has gained a binding.
 //! A step that cannot be bound is stored as refused, so a journal replay never depends on the tenant's connections.

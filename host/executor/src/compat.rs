@@ -1,4 +1,4 @@
-//! The legacy constructor of a [`WorkItemService`], for custom claim services and Event loaders (OWN-9).
+//! The legacy constructor of a [`WorkItemService`], for custom claim services and Event loaders.
 //!
 //! A program that embeds Forebay can supply its own code for claiming WorkItems and loading Events. The host's own
 //! claims are *distributed*: any number of hosts may claim at once, and a compare-and-swap on each row decides.

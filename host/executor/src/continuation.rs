@@ -1,4 +1,4 @@
-//! Lets a resident run go on with the responses to its steps, without being claimed from the queue (STP-10).
+//! Lets a resident run go on with the responses to its steps, without being claimed from the queue.
 //!
 //! A guest executes only while it has one of the pack's slots.
 //!

@@ -264,7 +264,7 @@ impl Execution {
         self.run.advance(journal, now).await;
     }
 
-    /// Tells the run which sudden changes of the wall clock must not count towards its timers and its age (TL-15).
+    /// Tells the run which sudden changes of the wall clock must not count towards its timers and its age.
     pub(super) fn set_clock_jumps(&mut self, jumps: JumpHistory) {
         self.run.cursor.set_clock_jumps(jumps);
     }
@@ -279,7 +279,7 @@ impl Execution {
         self.run.park();
     }
 
-    /// Keeps the new steps of a tick from repeating the writes of the ticks that it overlaps (HLD-5).
+    /// Keeps the new steps of a tick from repeating the writes of the ticks that it overlaps.
     pub(super) async fn guard_overlap(&mut self, store: &Store, item: &ClaimedWorkItem) -> Result<Turn, Failure> {
         let Some(overlap) = &mut self.overlap else { return Ok(Turn::Granted) };
         Ok(Box::pin(overlap.guard(store, item, &self.manifest, &mut self.run.cursor)).await?)
@@ -348,7 +348,7 @@ impl Execution {
         let unseen = cursor.started();
         if has_outstanding || (is_recorded && has_unfinished_request(journal, unseen).await?) {
             // Every further outcome would be stored too, so a run with a full journal abandons its unsent requests, and
-            // waits only for those in flight (STP-6).
+            // waits only for those in flight.
             let journal = is_full.then(|| JournalUpdate { effects: vec![Effect::Abandon], ..JournalUpdate::default() });
             let changes = Box::new(FlowChanges { journal, ..FlowChanges::default() });
             return Ok(Disposition::Wait { messages: Vec::new(), reads: RecordedReads::NONE, changes });
@@ -370,7 +370,7 @@ impl Execution {
         Ok(without_output(failure.message, false, changes))
     }
 
-    /// Returns the progress that the flow has set last, unless the stored one may be newer (RPT-2).
+    /// Returns the progress that the flow has set last, unless the stored one may be newer.
     ///
     /// A journal replay sets all earlier values again. It is deterministic, so it has passed the stored value once it
     /// waits or ends by itself.
@@ -416,7 +416,7 @@ impl Execution {
         !self.needs_replay
     }
 
-    /// Returns what a journal replay would cost, in steps, or `None` if the run is not worth its memory (SLP-1).
+    /// Returns what a journal replay would cost, in steps, or `None` if the run is not worth its memory.
     ///
     /// A run is not worth it if it is cheap to replay and may wait for days. It would only take the place of a run that
     /// awaits a request. But one with parallel steps is woken again at once if two of them have ended together. Such a
@@ -483,7 +483,7 @@ impl Execution {
             return Err(repeated_write(journal, number, &instead).await);
         }
         let Some(output) = output else { return Ok(self.suspend(context)) };
-        // A flow that has returned still suspends until its steps are stored and its requests have ended (STP-12).
+        // A flow that has returned still suspends until its steps are stored and its requests have ended.
         let Some((update, steps)) = cursor.completion(context) else { return Ok(self.suspend(context)) };
         self.complete(output, update, steps, item, event, context.now)
     }
@@ -577,7 +577,7 @@ fn replacement(cursor: &Cursor, number: u32) -> String {
     }
 }
 
-/// Returns the failure of an operator's replay that could repeat the inherited step `number` (RPL-6).
+/// Returns the failure of an operator's replay that could repeat the inherited step `number`.
 async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str) -> Failure {
     let recorded = match journal.step(number).await {
         Ok(Some(step)) => describe_operation(&step.operation),
@@ -591,7 +591,7 @@ async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str)
     Failure::new(FailureClass::RepeatedWrite, message)
 }
 
-/// Returns the failure of an operator's replay that leaves out the compensation in the step `number` (RPL-7).
+/// Returns the failure of an operator's replay that leaves out the compensation in the step `number`.
 fn undone_write(number: u32) -> Failure {
     let message = format!(
         "step {number} was part of a compensation, which the replay leaves out, so it would reuse a write that has been \
@@ -600,7 +600,7 @@ fn undone_write(number: u32) -> Failure {
     Failure::new(FailureClass::RepeatedWrite, message)
 }
 
-/// Returns the failure of an operator's replay that would repeat an effect of a success (RPL-9).
+/// Returns the failure of an operator's replay that would repeat an effect of a success.
 fn repeated_output(effect: &str) -> Failure {
     let message = format!(
         "the run has already succeeded, and its replay {effect}. If that is safe, replay with `--allow-repeats`"

@@ -228,7 +228,7 @@ impl Executors {
         self.shared.shares[shape.index()].clone()
     }
 
-    /// Returns the generations whose runs can be executed: the loaded ones, or none while a seed key is missing (RND-4).
+    /// Returns the generations whose runs can be executed: the loaded ones, or none while a seed key is missing.
     ///
     /// Without its seed key, a run could not draw the same random values on every host.
     pub fn generations(&self) -> Vec<GenerationNumber> {
@@ -260,7 +260,7 @@ impl Executors {
         &self.shared.overdraft_shares
     }
 
-    /// Sets the function that returns how many further rows an occupied slot may take on at this moment (PRS-1).
+    /// Sets the function that returns how many further rows an occupied slot may take on at this moment.
     ///
     /// It bounds the length of streaks, and a result of 0 also prevents handoffs and continuations. Until it is set, a
     /// slot takes one row at a time.
@@ -269,7 +269,7 @@ impl Executors {
     }
 
     /// Sets the drain budget. The scheduler applies it to claims, and this extends it to the runs that continue without
-    /// a claim (PRS-2). `denials` counts the runs that have to wait for it.
+    /// a claim. `denials` counts the runs that have to wait for it.
     pub fn set_budget(&self, rows: Option<NonZeroU32>, denials: metrics::Counter) {
         self.shared.runner.occupancy.set_budget(rows, denials);
     }
@@ -515,7 +515,7 @@ impl Shared {
 
     /// Returns whether to load the followers of `item`.
     ///
-    /// A flow with batch readers has no streaks, because only claimed rows may cause requests (SCH-4). Nor does a run
+    /// A flow with batch readers has no streaks, because only claimed rows may cause requests. Nor does a run
     /// that is expected to suspend, because its followers would be loaded in vain.
     fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
         // `backlog` is set if rows wait behind this one in its ordering lane, and may run under its lease.
@@ -589,7 +589,7 @@ impl Shared {
         };
         let tally = Tally::from(&disposition);
         // The store may fail or postpone a run that changes its source's state or timers, if its account is gone or a
-        // flow of its connection has passed it (APP-26). Such a run is therefore counted only after its commit.
+        // flow of its connection has passed it. Such a run is therefore counted only after its commit.
         let may_be_refused = disposition.changes().is_some_and(FlowChanges::changes_source);
         if !may_be_refused {
             self.metrics.record_outcome(tally);

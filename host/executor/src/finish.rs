@@ -80,7 +80,7 @@ pub(super) enum RecordResult {
     /// which ran in the same slot as a streak.
     ///
     /// The store may have failed or postponed the last of these items instead, so that it cannot change the state of
-    /// another account than the one it began with (APP-26). The metrics then count it as `overruled`.
+    /// another account than the one it began with. The metrics then count it as `overruled`.
     Applied { followers: usize, overruled: Option<Tally> },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),

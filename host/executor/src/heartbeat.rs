@@ -3,7 +3,7 @@
 //! A host claims a run's queue row under a lease. Once that has expired, another host may claim the row and execute it.
 //!
 //! One renewer covers all executions of a pack with a single request, so the number of renewals does not grow with
-//! them. A failed renewal is retried early. A lease that is not confirmed before it expires is lost (CLM-6).
+//! them. A failed renewal is retried early. A lease that is not confirmed before it expires is lost.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -135,7 +135,7 @@ impl StoredJournal {
     }
 
     /// Returns those of `numbers` that have to be read. A flow may await many steps at once, of which few change
-    /// between two claims, and reading them all each time would be quadratic (STP-13).
+    /// between two claims, and reading them all each time would be quadratic.
     async fn possibly_changed(&self, mut numbers: Vec<u32>, epoch: u32) -> Result<Vec<u32>, LoadError> {
         // The store tracks changes only beyond the first page, so that page is always read. It cannot say what has
         // changed if the flow has had a step sent again, and then everything is read.

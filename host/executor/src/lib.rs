@@ -114,7 +114,7 @@ pub struct ExecuteOptions {
     /// Slots per pack (`inbound.workers_per_pack`). Zero disables execution.
     pub slots: u32,
     /// Whether `slots` is a hard limit, because an operator has set it. Otherwise a tenant that has less than its fair
-    /// share may use extra slots while other tenants occupy all regular ones (SHR-6).
+    /// share may use extra slots while other tenants occupy all regular ones.
     pub are_slots_exact: bool,
     /// Division of the slots among queue classes, which are the priorities of runs (`inbound.queue_profile`).
     pub profile: Profile,

@@ -29,7 +29,7 @@ impl Residents {
         Self(Cache::new(options, env))
     }
 
-    /// Keeps the runs within what executing guests leave of `budget` (GST-13). Only the first call has an effect.
+    /// Keeps the runs within what executing guests leave of `budget`. Only the first call has an effect.
     pub fn share_memory(&self, budget: &Arc<MemoryBudget>) {
         self.0.share_memory(budget);
     }
@@ -130,7 +130,7 @@ impl LiveRun {
                 given_up.extend(cursor.outstanding_numbers());
             }
             // A step may have ended before an answer, and been stored only after the guest had looked. A journal replay
-            // would let it win their race, so the guest must not have given it up (STP-11).
+            // would let it win their race, so the guest must not have given it up.
             let Ok(losers) = journal.read_changed(given_up, item.epoch).await else { return false };
             if self.unconfirmed.keys().any(|number| cursor.has_overtaken(*number, &losers)) {
                 return false;

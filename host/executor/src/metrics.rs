@@ -135,7 +135,7 @@ enum Outcome {
 
 impl Tally {
     /// That of a run whose result the store has refused. The run would have changed stored state or timers, but its
-    /// tenant has connected another account at the provider since it began (APP-26).
+    /// tenant has connected another account at the provider since it began.
     pub(super) const ACCOUNT_CHANGED: Self =
         Self { outcome: Outcome::Failed(FailureClass::AccountChanged), messages: 0 };
     /// That of a run whose result the store has discarded, because the connection under which it began is not confirmed

@@ -1,6 +1,6 @@
-//! Limits how many runs of a pack execute at once. Every call of a guest needs an [`OccupiedSlot`] from here (SCH-6).
+//! Limits how many runs of a pack execute at once. Every call of a guest needs an [`OccupiedSlot`] from here.
 //!
-//! An occupied slot counts against the run's queue class, against its tenant's share (SHR-6), and against the drain
+//! An occupied slot counts against the run's queue class, against its tenant's share, and against the drain
 //! budget (`inbound.max_processing_rows`).
 //!
 //! The scheduler only *reserves* slots for the rows that it claims (`slots`). This second count exists because runs
@@ -74,7 +74,7 @@ impl Occupancy {
         }
     }
 
-    /// Sets the drain budget (PRS-2). It is a hard limit, even for a tenant that has less than its share.
+    /// Sets the drain budget. It is a hard limit, even for a tenant that has less than its share.
     pub(super) fn set_budget(&self, rows: Option<NonZeroU32>, denials: Counter) {
         *self.budget.write() = rows.map(|rows| Budget { rows: FairSemaphore::strict(rows.get() as usize), denials });
     }

@@ -28,7 +28,7 @@ pub(super) fn without_output(note: String, ignored: bool, changes: FlowChanges) 
     Disposition::Done { note: Some(note), ignored, messages: Vec::new(), record: RunRecord::empty(), changes }
 }
 
-/// Gives the messages of a run's output their idempotency keys (STP-14).
+/// Gives the messages of a run's output their idempotency keys.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OutputKeys {
     pub(super) run: RunKeys,
@@ -219,7 +219,7 @@ impl<'e> Emitter<'e> {
     /// Returns the id of the message at `position`.
     ///
     /// Ids are stable across retries. Those of a replay differ from its parent's. If the database loses a finish, the
-    /// flow runs again, perhaps with other state or reads, and a different output gets other ids (REW-5).
+    /// flow runs again, perhaps with other state or reads, and a different output gets other ids.
     fn id(&self, position: u32) -> MessageId {
         let mut digest = Sha256::new()
             .chain_update(self.event.id.as_bytes())

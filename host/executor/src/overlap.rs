@@ -1,4 +1,4 @@
-//! Keeps the ticks of a schedule from repeating each other's writes (HLD-5).
+//! Keeps the ticks of a schedule from repeating each other's writes.
 //!
 //! Ticks run one after another, except that they pass a run which waits for a held step. Such ticks *overlap*: they
 //! have started from the same state, and so find the same work. Before a tick stores a write that may not be safe to

@@ -1,4 +1,4 @@
-//! The cache of *resident* runs, whose guests stay in memory while they wait for steps (STP-11).
+//! The cache of *resident* runs, whose guests stay in memory while they wait for steps.
 //!
 //! In the store such a run is `waiting` like any other, so it can be evicted at any time. It then needs a journal
 //! replay, which executes its flow from the start with the recorded outcomes. The run's *cost* is the price of that:

@@ -48,7 +48,7 @@ use super::reads::{BatchTicket, EventReads};
 use super::row::ClaimedRow;
 use super::span::{self, Timing};
 
-/// Time for which a tick stands back while one that it overlaps is executing (HLD-5).
+/// Time for which a tick stands back while one that it overlaps is executing.
 const OVERLAP_DELAY: Duration = Duration::from_millis(250);
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
@@ -200,7 +200,7 @@ impl FlowRunner {
             changes.progress = execution.latest_progress();
         }
         // The store needs the pack's apps to tell whether the tenant has connected another account since the run began.
-        // Such a run may not change state, timers or records, and its failure must not block later events (APP-26).
+        // Such a run may not change state, timers or records, and its failure must not block later events.
         let is_dead = matches!(disposition, Disposition::Dead { .. });
         if let Some(changes) = disposition.changes_mut()
             && (is_dead || changes.changes_source() || changes.uses_records())
@@ -270,7 +270,7 @@ impl FlowRunner {
             return Disposition::Release;
         }
         // The run is among the oldest in the queue, so a release would have it claimed again at once. The jitter keeps
-        // the runs that overloaded the cores from all returning at the same time (SHR-6).
+        // the runs that overloaded the cores from all returning at the same time.
         let delay = RetryPolicy { initial: 2 * held_for, ..options.retry }.jittered(1, &env.id_entropy());
         tracing::info!(?held_for, ?delay, "the cores are overloaded; the run gives its slot back and is postponed");
         Disposition::Postpone { run_after: env.now() + delay }
@@ -544,7 +544,7 @@ impl FlowRunner {
         let key = key.map_err(|error| Failure::new(FailureClass::NotRun, error.to_string()))?;
         let mut seed = RandomSeed::derive(&key, &input.event, input.action.as_ref());
         // An operator's replay draws the same values too, except for those in requests that an API has rejected. The
-        // API would answer a repeated idempotency key with the same error (RND-2).
+        // API would answer a repeated idempotency key with the same error.
         if item.replay {
             seed.redraws = Box::pin(query_with_retry(|| store.journals().redraws(item.id))).await?;
         }
@@ -581,7 +581,7 @@ impl FlowRunner {
             generation: item.generation,
             tenant: event.tenant.clone(),
             // This prefix marks the runs that set up or remove a connection to a provider. Only they may read with new
-            // tokens that are not confirmed yet (APP-11).
+            // tokens that are not confirmed yet.
             connection_run: event.dedup_key.starts_with(CONNECTION_KEY_PREFIX).then_some(item.id),
             accounts: accounts.clone(),
             received_at: event.received_at,
@@ -600,7 +600,7 @@ impl FlowRunner {
     }
 }
 
-/// Returns the failure for a run during whose executions its host keeps dying (CLM-14).
+/// Returns the failure for a run during whose executions its host keeps dying.
 fn crash_failure(item: &ClaimedWorkItem) -> Failure {
     tracing::error!(
         crashes = item.crashes,

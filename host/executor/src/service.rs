@@ -1,4 +1,4 @@
-//! The interface through which a pack's executors claim queue rows and load their Events (RDY-4).
+//! The interface through which a pack's executors claim queue rows and load their Events.
 //!
 //! Normally the store does both. The traits exist so that `compat` can substitute a custom claim service or Event
 //! loader.
@@ -60,7 +60,7 @@ impl WorkItemService {
     }
 
     /// Makes a fresh, stale-only or targeted claim. Only the pack's claim scheduler may call this, so that adding
-    /// executors adds no scans of the queue (SCH-1).
+    /// executors adds no scans of the queue.
     ///
     /// # Errors
     ///
@@ -73,7 +73,7 @@ impl WorkItemService {
     /// Returns `true` if claims return only the requested work types, such as the runs of events or of timers.
     ///
     /// A custom service may not, and could then lease rows that this host cannot execute. The supervisor therefore
-    /// starts no pool with such a service (RDY-1).
+    /// starts no pool with such a service.
     pub fn honors_work_types(&self) -> bool {
         self.claims.honors_work_types()
     }

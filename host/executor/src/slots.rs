@@ -8,7 +8,7 @@
 //! reservation never exceeds the current layout's count for its shape, but the layout may change while slots are in
 //! use.
 //!
-//! Slow flows must not keep other tenants waiting (SHR-6). A host with several tenants therefore has a second set of
+//! Slow flows must not keep other tenants waiting. A host with several tenants therefore has a second set of
 //! slots of the same size, the *overdraft* slots. They have no shape, and are only for tenants that are below their
 //! [share](forebay_core::share). There are none if an operator has set the number of slots.
 

@@ -1,4 +1,4 @@
-//! Streaks: several consecutive items of an ordering lane, executed in one slot and recorded in one commit (CLM-11).
+//! Streaks: several consecutive items of an ordering lane, executed in one slot and recorded in one commit.
 //!
 //! Only the head of an ordering lane can be claimed. Without streaks, every item would wait for two commits: its
 //! predecessor's finish and its own claim. The executor of the head therefore goes on to the items behind it, its

@@ -1,4 +1,4 @@
-//! The order in which caches and pools take something back when they are full (SHR-5).
+//! The order in which caches and pools take something back when they are full.
 //!
 //! Where an entry can be evicted, nobody needs to be refused. The holder with the largest total loses its oldest entry,
 //! so one that holds no more than its fair share never pays for the demands of another.

@@ -3,7 +3,7 @@
 //!
 //! The work stays in its own task, but is polled only while it has a *slot* of a process-wide [`FairSemaphore`].
 //!
-//! Invariants (SHR-8):
+//! Invariants:
 //! - At most half of the cores do such work. Tenants get slots in rotation, so more requests gain a tenant no CPU time.
 //! - A slot lasts for one poll. It is released when the work yields or waits, so a slow server cannot hold on to it.
 //! - During that poll, the runtime's other tasks move to another thread.

@@ -1,4 +1,4 @@
-//! A limit on a shared resource that no tenant can exhaust (ACC-7, ADM-8).
+//! A limit on a shared resource that no tenant can exhaust.
 //!
 //! A [`Quota`] applies the [share rule](forebay_core::share) across threads, with permits that are released on drop.
 //!

@@ -1,4 +1,4 @@
-//! An async semaphore that is fair among tenants: none of them has to wait for what the others hold on to (SHR-4).
+//! An async semaphore that is fair among tenants: none of them has to wait for what the others hold on to.
 //!
 //! It is the waiting counterpart of a [`Quota`](crate::quota::Quota). Each tenant has a queue of its own. The [share
 //! rule](forebay_core::share) guarantees every tenant a part of the capacity, its *share*, and also admits a *first

@@ -116,7 +116,7 @@ impl Operation {
             // This fails only if spans are not exported.
             let _ = span.set_parent(to_opentelemetry(parent));
         }
-        // A host that exports nothing passes the caller's context on (OBS-6).
+        // A host that exports nothing passes the caller's context on.
         let context = context_of(&span).or(parent);
         Self { stage: Span::none(), span, context }
     }

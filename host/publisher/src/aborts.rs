@@ -1,5 +1,5 @@
-//! Tells the attempts in flight that nobody wants their steps any more: the flow has aborted one (STP-15), its run was
-//! cancelled by force or is being erased (CAN-2), or its tenant was deleted (TEN-6).
+//! Tells the attempts in flight that nobody wants their steps any more: the flow has aborted one, its run was
+//! cancelled by force or is being erased, or its tenant was deleted.
 //!
 //! The decision to abort a step can be made on any host, so this polls the store, but only while a step is in flight.
 

@@ -26,7 +26,7 @@ use super::registration::Registrar;
 use super::send_deadline::SendDeadline;
 use super::sign::{InvalidSecret, Signer};
 
-/// The error of a write that was stored as exactly-once, while its destination cannot keep that promise (DST-3).
+/// The error of a write that was stored as exactly-once, while its destination cannot keep that promise.
 pub const CAPABILITY_LOST: &str =
     "the write must apply exactly once, but the destination no longer keeps receipts: restore its `receipt_days`";
 
@@ -74,7 +74,7 @@ pub(super) trait Adapter: Send + Sync {
     /// Returns the fingerprint of the credential that the tenant's next attempt would use, if that is known.
     ///
     /// A *fingerprint* is a keyed hash of how a request is authenticated. A rejected message stores it, and is retried
-    /// without waiting for its backoff once the fingerprint has changed (CRD-23).
+    /// without waiting for its backoff once the fingerprint has changed.
     fn next_fingerprint(&self, _tenant: &TenantName, _connection: ConnectionNumber) -> Option<u64> {
         None
     }
@@ -134,7 +134,7 @@ impl Adapter for HttpDestination {
                 return AttemptReport::for_wrong_account(error, &payload);
             }
             // A message that a tenant has sent to a shared destination with its own token is deliverable only while the
-            // tenant has a binding for that destination (ACC-3). Without one, the call below fails the message for
+            // tenant has a binding for that destination. Without one, the call below fails the message for
             // good, so that decision must not rest on a stale copy.
             if !access.is_bound()
                 && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)
@@ -156,7 +156,7 @@ impl Adapter for HttpDestination {
                 // Never fall back to sending unsigned.
                 Err(error) => return marked(AttemptResult::Misconfigured(error.to_string()).into(), &[]),
             };
-            // A tenant must not sign with an operator's secret just by naming it in its own destination (ACC-19). An
+            // A tenant must not sign with an operator's secret just by naming it in its own destination. An
             // operator may have stored one under that name since access was granted, so this is checked again.
             if let Err(hold) = tenants.check_signing_secret(destination) {
                 return AttemptResult::Aborted(hold.reason.to_string()).into();

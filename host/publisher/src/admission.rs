@@ -8,7 +8,7 @@
 //! At most two admission calls run at once: one committing and one waiting behind it. Claims that arrive in the
 //! meantime are batched into the next call, which covers all shards. A call ends only when its payloads have loaded, so
 //! each [`SizeClass`] has its own queue. Each tenant may also use only a share of a call's bytes, so that its large
-//! messages cannot keep those of others out (DRR-8).
+//! messages cannot keep those of others out.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;

@@ -168,7 +168,7 @@ impl Attempt<'_> {
     /// not show.
     ///
     /// If the body cannot be read, a response with an error status is judged by that status alone. A 2xx status may
-    /// hide an error, so the outcome is then unknown (HTP-6).
+    /// hide an error, so the outcome is then unknown.
     pub(super) async fn read_prefix(&self, reply: &mut Reply<'_>) -> Result<(), Box<AttemptReport>> {
         let call = self.payload.step.as_ref();
         let status = reply.status.as_u16();
@@ -220,7 +220,7 @@ impl Attempt<'_> {
         timeout_at(env::deadline(WINDOW_WAIT_MAX), window).await.map_err(|_| Unavailable::Busy)
     }
 
-    /// Waits for the memory to buffer up to `bytes_max` of a body, if it has turned out not to be small (SHR-9).
+    /// Waits for the memory to buffer up to `bytes_max` of a body, if it has turned out not to be small.
     ///
     /// TCP flow control stalls the server meanwhile, so the attempt's timer is paused. The wait needs no limit, because
     /// every attempt that has such memory either has a running timer or waits for the store.
@@ -235,7 +235,7 @@ impl Attempt<'_> {
         *self.response_permit.lock() = Some(permit);
     }
 
-    /// Returns the report for a failure of the host's storage, after which the request can safely be repeated (BLB-6).
+    /// Returns the report for a failure of the host's storage, after which the request can safely be repeated.
     ///
     /// The attempt is refunded, and so needs a backoff of its own. [`AttemptReport::decide`] caps it.
     pub(super) fn postponed(&self, cause: Unavailable) -> Box<AttemptReport> {
@@ -317,7 +317,7 @@ impl Attempt<'_> {
             Some(error) => {
                 let error = format!("destination returned HTTP {status}, which was not followed because {error}");
                 // A step fails at once. A message is retried, so that it survives until an operator has corrected the
-                // URL (LAN-5).
+                // URL.
                 let result = match self.payload.step {
                     Some(_) => AttemptResult::Permanent { status: Some(status), error },
                     None => AttemptResult::Failed { status: Some(status), error },
@@ -362,7 +362,7 @@ impl Attempt<'_> {
 }
 
 /// Describes where a redirect leads, for the attempt log. The error text must not say that, because a tenant can read
-/// it, and must learn no address that it did not supply (ACC-11). The query is left out, as it may be a signature.
+/// it, and must learn no address that it did not supply. The query is left out, as it may be a signature.
 fn describe_location(headers: &HeaderMap) -> Bytes {
     let location =
         headers.get(LOCATION).into_iter().flat_map(|value| value.as_bytes()).take_while(|byte| **byte != b'?');

@@ -84,7 +84,7 @@ pub(super) struct AttemptReport {
     pub(super) is_unrelated: bool,
     /// Whether the message must not be retried, even if it has attempts left.
     pub(super) is_last: bool,
-    /// Whether the request is not safe to repeat, so that an unknown outcome holds it (HTP-5).
+    /// Whether the request is not safe to repeat, so that an unknown outcome holds it.
     pub(super) is_unrepeatable: bool,
     /// See [`AttemptTrace::is_unfinished_write`].
     pub(super) is_unfinished_write: bool,
@@ -123,7 +123,7 @@ impl AttemptReport {
     }
 
     /// Returns the report for a request that was not sent, because its credential is for another account at the
-    /// provider than the one that the tenant had connected when the work began (APP-24).
+    /// provider than the one that the tenant had connected when the work began.
     ///
     /// If this host is only behind, and has yet to load the new connection, the message waits. If the account has been
     /// replaced, it fails for good.

@@ -1,5 +1,5 @@
 //! Stores *backoffs*: periods in which an [endpoint](EndpointName) sends nothing, because a response (as with
-//! `Retry-After`) or a flow has asked for that (STP-17).
+//! `Retry-After`) or a flow has asked for that.
 //!
 //! The shard that sees the response stops at once. The other shards learn of the backoff from the store, as does the
 //! same shard after a restart. They read it together with the gates, which say whether a lane is open or paused. The

@@ -144,7 +144,7 @@ impl Engine {
         }
     }
 
-    /// Postpones the steps of runs whose tenant is over its storage quota, because each response is stored (QUO-4).
+    /// Postpones the steps of runs whose tenant is over its storage quota, because each response is stored.
     ///
     /// Ordinary messages are still sent, because only a finished one can be deleted. A claim does not know its run, so
     /// this reads the store if a tenant is far over its quota. If that fails, all claims of such tenants are postponed.
@@ -223,7 +223,7 @@ impl Engine {
         RoutedClaims { granted, postponed }
     }
 
-    /// Returns those of the `postponed` claims that are steps of their tenant's connect flows, with access (APP-11).
+    /// Returns those of the `postponed` claims that are steps of their tenant's connect flows, with access.
     ///
     /// *Connect flows* check a newly connected account, and only they may use its credential until they have ended. If
     /// their steps waited too, the connection would never complete.
@@ -496,7 +496,7 @@ impl Engine {
             return Some(AttemptResult::Aborted(reason.to_string()).into());
         }
         // Only the host itself, under a reserved tenant name, may send to the destination of its notifications. Packs,
-        // forwarded webhooks and the send API all pass here, and could otherwise forge one (NTF-3).
+        // forwarded webhooks and the send API all pass here, and could otherwise forge one.
         if !tenant.is_reserved() && self.store.messages().notification_destination().as_ref() == Some(destination) {
             let error = format!("destination `{destination}` is reserved for notifications: send this to another");
             return Some(AttemptResult::invalid(error).into());
@@ -531,7 +531,7 @@ impl Engine {
     }
 }
 
-/// Returns `true` if a step was stored under a guarantee that its destination no longer gives (DST-3).
+/// Returns `true` if a step was stored under a guarantee that its destination no longer gives.
 ///
 /// A write to a database applies exactly once only while that keeps its receipt. If receipts have been turned off
 /// since, the step waits instead of risking a duplicate.

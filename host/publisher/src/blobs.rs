@@ -5,14 +5,14 @@
 //! `attachments` builds a request's body, and `cleanup` deletes if `ownership` allows it. `inspection` checks that the
 //! hosts share the location, and `load` postpones requests while the object store is busy.
 //!
-//! The database holds the contents instead if the object store refuses the response to a write (BLB-6), or if hosts on
-//! a server have no location to share (BLB-10).
+//! The database holds the contents instead if the object store refuses the response to a write, or if hosts on
+//! a server have no location to share.
 //!
 //! Invariants:
-//! - A blob is returned to the publisher only when its row and its contents are durable (BLB-2).
-//! - A transfer buffers one part at a time, and holds a permit for that memory unless it is small (BLB-1).
+//! - A blob is returned to the publisher only when its row and its contents are durable.
+//! - A transfer buffers one part at a time, and holds a permit for that memory unless it is small.
 //! - A read returns exactly the bytes that were asked for, or fails with [`Unavailable`], which is never the fault of a
-//!   pack or a destination (BLB-6).
+//!   pack or a destination.
 
 mod attachments;
 mod cleanup;

@@ -239,7 +239,7 @@ impl DestinationRegistry {
         self.shared.deps.store.messages().notification_destination()
     }
 
-    /// Returns why this host cannot deliver signed notifications, if it stores any (NTF-5).
+    /// Returns why this host cannot deliver signed notifications, if it stores any.
     pub fn check_notifications(&self) -> Option<Finding> {
         const NAME: &str = "notifications";
         let DestinationDeps { configured_tenants, secrets, .. } = &self.shared.deps;

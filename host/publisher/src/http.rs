@@ -320,8 +320,7 @@ impl HttpAdapter {
             Ok(Ok(Err(error))) => {
                 // A step gives up on an outside host without an allowed address, because no operator will correct such
                 // a URL. If the guard denies the URL itself, that is certain at once. A name that resolves to a denied
-                // address is retried for as long as an unknown one, so that a tenant cannot probe for internal names
-                // (ACC-11).
+                // address is retried for as long as an unknown one, so that a tenant cannot probe for internal names.
                 let is_unresolved = find_cause::<ConnectError>(&error).is_some_and(|error| error.detail().is_some());
                 let is_overdue =
                     payload.failing_since.is_some_and(|since| self.env.now().since(since) > UNRESOLVED_TIME_MAX);
@@ -361,7 +360,7 @@ impl HttpAdapter {
     }
 }
 
-/// Returns the report for a write that must not be sent, because it could take effect a second time (HTP-5).
+/// Returns the report for a write that must not be sent, because it could take effect a second time.
 fn refuse_repeat(
     payload: &Payload,
     target: &HttpTarget,

@@ -432,7 +432,7 @@ impl Publisher {
     /// Returns the fingerprint of the credential that `endpoint` would now send, if that is known.
     ///
     /// A rejected attempt stores such a hash. Once this one differs, the credential has been replaced, and the message
-    /// is retried without waiting for its backoff (CRD-23).
+    /// is retried without waiting for its backoff.
     pub fn next_fingerprint(&self, endpoint: &EndpointName) -> Option<u64> {
         self.engine.routes.get(&endpoint.destination)?.adapter.next_fingerprint(&endpoint.tenant, endpoint.connection)
     }

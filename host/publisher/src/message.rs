@@ -58,7 +58,7 @@ pub enum ClaimKind {
         /// Distinguishes claims of the same generation.
         seq: u64,
     },
-    /// The journal row of a step, which its run is about to store (STP-10). Such a direct attempt bypasses the queue,
+    /// The journal row of a step, which its run is about to store. Such a direct attempt bypasses the queue,
     /// so the step has no message row unless it must be retried.
     Direct {
         /// The run.

@@ -7,8 +7,8 @@
 //! first in the queue, it takes the lock and writes everything that is queued by then. This needs no timer or
 //! background task, and the in-flight limit bounds the queue.
 //!
-//! The outcomes of a batch that fails are *kept*: each is written again by itself, until the store takes or refuses it
-//! (TL-16). That happens outside the lock, so one that cannot be written holds up no other. A kept outcome still has its
+//! The outcomes of a batch that fails are *kept*: each is written again by itself, until the store takes or refuses it.
+//! That happens outside the lock, so one that cannot be written holds up no other. A kept outcome still has its
 //! permits, which bound the memory.
 
 use std::collections::{HashMap, VecDeque};

@@ -218,7 +218,7 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    /// Returns a future that completes if the connection must be given to a tenant that has none (DST-5).
+    /// Returns a future that completes if the connection must be given to a tenant that has none.
     pub(super) fn recalled(&self) -> impl Future<Output = ()> + use<> {
         let shared = Arc::clone(&self.shared);
         let destination = self.destination.clone();

@@ -1,4 +1,4 @@
-//! Handles the secret of a webhook route while a flow subscribes that route at a provider (APP-23).
+//! Handles the secret of a webhook route while a flow subscribes that route at a provider.
 //!
 //! A route's secret verifies its webhooks. A flow subscribes the route with a step. The step's `registration.pointer`
 //! says where in the response to find a secret that the provider chooses. Without a pointer, the host chooses.

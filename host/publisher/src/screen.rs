@@ -1,6 +1,6 @@
 //! Describes a destination's requests for `screening`, and remembers the rate limits that only some of them wait for.
 //!
-//! A rate limit that has a scope postpones only the requests in that scope (LAN-11). That depends on a request's path,
+//! A rate limit that has a scope postpones only the requests in that scope. That depends on a request's path,
 //! which a shard's index lacks, so the publisher decides from the payload.
 //!
 //! A screen belongs to a [`Route`](super::claim::Route). It is therefore shared by the host's shards, and starts afresh
@@ -45,7 +45,7 @@ struct State {
 }
 
 struct Pauses {
-    /// Keeps a new tenant from inheriting those of an erased one with the same name (TEN-6).
+    /// Keeps a new tenant from inheriting those of an erased one with the same name.
     tenant_id: Option<u64>,
     /// The end of each pause, by the index of its response rule and by its scope.
     ends: BTreeMap<(usize, String), Duration>,

@@ -1,7 +1,7 @@
 //! Measures how long Destination Lanes wait to be served, and how long destinations take to respond.
 //!
 //! The shard measures the part of a service gap up to the claim, and the publisher adds the rest here. The timeline
-//! reads the totals for each endpoint, to check that lanes are served within their bounds (DRR-5).
+//! reads the totals for each endpoint, to check that lanes are served within their bounds.
 //!
 //! ```text
 //!   in the round robin ──▶ claim ──▶ Publish Admission      request ──▶ response

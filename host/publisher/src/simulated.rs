@@ -1,4 +1,4 @@
-//! The publisher's decisions about a step's request, without a network or a store, for the tests of packs (GST-15).
+//! The publisher's decisions about a step's request, without a network or a store, for the tests of packs.
 //!
 //! This module applies the real rules for retries, backoff and expiry to canned responses, so that a flow under test
 //! sees what it would see on a host.

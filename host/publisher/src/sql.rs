@@ -291,7 +291,7 @@ impl SqlAttempt<'_> {
         if has_marked && let Err(error) = self.pool.tenants.resources().record_receipts(destination).await {
             tracing::warn!(%destination, %error, "failed to record that a destination has receipts");
         }
-        // The connection's permit is still held here, which bounds the number of results that wait for memory (SHR-9).
+        // The connection's permit is still held here, which bounds the number of results that wait for memory.
         if let Some(Ok(StepResponse { body, .. })) = &report.step_outcome
             && body.len() as u64 > SMALL_RESPONSE_BYTES
         {
@@ -434,7 +434,7 @@ impl Adapter for SqlDestination {
                 (None, _) => AttemptResult::Aborted("the destination has just become a database".to_owned()).into(),
                 (_, None) => AttemptResult::Aborted("failed to load the message body".to_owned()).into(),
             };
-            // Record a hash of the login, so that replacing the credential retries the step at once (CRD-23). That
+            // Record a hash of the login, so that replacing the credential retries the step at once. That
             // includes a waiting step, because a statement for which the account lacks a privilege waits just like one
             // that does not fit its table.
             let is_waiting = matches!(report.result, AttemptResult::Aborted(_)) && report.delay.is_some();

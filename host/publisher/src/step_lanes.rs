@@ -1,4 +1,4 @@
-//! Lets a run ask Destination Lanes for permits to send its new steps, before it stores them (STP-10).
+//! Lets a run ask Destination Lanes for permits to send its new steps, before it stores them.
 //!
 //! A step with a permit is sent as soon as the run's commit is durable. A step without one becomes a message, and waits
 //! in its lane's queue. `executor::finish` asks through [`StepLanes`], and `step_path` has the states that follow.
@@ -133,7 +133,7 @@ impl StepLanes {
             Payload::of_new(tenant, run, accounts, message)
         };
         // The run has taken charge of recording the answers, so the publisher no longer does that when they expire. If
-        // this waited longer, a timeout in the flow could fire although the response had arrived in time (SLP-2).
+        // this waited longer, a timeout in the flow could fire although the response had arrived in time.
         let deadline = answers.iter().map(Answer::expires_at).fold(env::deadline(self.wait_max), Ord::min);
         let mut permits = Vec::new();
         for response in responses {

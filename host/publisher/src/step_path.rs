@@ -1,4 +1,4 @@
-//! The states of a step, from its request to its recorded response, and the transitions between them (STP-10).
+//! The states of a step, from its request to its recorded response, and the transitions between them.
 //!
 //! A step's outcome goes into the run's journal. Two commits surround each attempt: the *Publish Admission* records
 //! that the attempt is about to be sent, and a later one records its outcome. A resident run can combine the outcome of
@@ -128,7 +128,7 @@ impl StepPermit {
     /// Sends those steps that an unconfirmed commit turns out to have admitted, and gives the other permits back. A
     /// commit is unconfirmed if the database has not said whether it has applied.
     ///
-    /// This waits for the database in the background, so that a step which was never sent is not left uncertain (TL-16).
+    /// This waits for the database in the background, so that a step which was never sent is not left uncertain.
     pub fn send_once_confirmed(permits: Vec<Self>) {
         let Some(first) = permits.first() else { return };
         let store = first.engine.store.clone();
@@ -310,7 +310,7 @@ impl Answer {
         *self.expires_at.lock()
     }
 
-    /// Shortens the offer, so that the response is recorded before the run's timer fires (SLP-2). That timer is a
+    /// Shortens the offer, so that the response is recorded before the run's timer fires. That timer is a
     /// timeout in the flow's code, and `delay` counts from when the request was sent.
     ///
     /// The timer can wake the run on any host, where an unrecorded response would look like a request in flight. Call

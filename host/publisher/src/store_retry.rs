@@ -27,7 +27,7 @@ impl<'a> StoreRetry<'a> {
     }
 
     /// Retries until the host closes the store. This is for an operation such as recording an attempt's outcome. If
-    /// that were given up, nobody would know whether the request has arrived, and it might be sent again (TL-16).
+    /// that were given up, nobody would know whether the request has arrived, and it might be sent again.
     pub(super) fn until_closed(store: &'a Store) -> Self {
         Self { store, backoff: Backoff::new(DELAY_INITIAL, DELAY_MAX), retries_left: u32::MAX }
     }

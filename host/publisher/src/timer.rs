@@ -1,4 +1,4 @@
-//! The timeout of an attempt, which bounds a lack of progress rather than the time that a large body takes (BLB-7).
+//! The timeout of an attempt, which bounds a lack of progress rather than the time that a large body takes.
 //!
 //! An attempt starts with its timeout as credit, and ends when that is used up. A step can earn more. Each byte that it
 //! transfers earns the time that it would take at [`BYTES_PER_SECOND_MIN`], but the credit never exceeds the timeout.

@@ -1,4 +1,4 @@
-//! Reports, in metrics and health findings, when attempts wait for the host's own resources (OBS-16).
+//! Reports, in metrics and health findings, when attempts wait for the host's own resources.
 //!
 //! Such an attempt is admitted, and has left its lane. It counts as in flight, so the lane's status would only show
 //! that it is full. The object store reports its own waits and failures.
@@ -30,7 +30,7 @@ const SHOWN_FOR: Duration = Duration::from_secs(70);
 #[strum(serialize_all = "snake_case")]
 pub(super) enum WaitReason {
     /// Its turn at a server outside the destination's base URL. Each such server may have only a share of the lane's
-    /// requests in flight, so that one that hangs cannot block the others (HTP-10).
+    /// requests in flight, so that one that hangs cannot block the others.
     Origin,
     /// Memory to decode or buffer a response.
     Memory,

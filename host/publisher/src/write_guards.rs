@@ -1,4 +1,4 @@
-//! The host's copy of the stored [`WriteGuard`]s, and the changes that it has yet to store (LAN-10).
+//! The host's copy of the stored [`WriteGuard`]s, and the changes that it has yet to store.
 //!
 //! Screening must not wait for the store. So a loss or a success changes the copy at once, and is stored in the
 //! background. A trial is different, because only the store can grant it to one host among several. The write that asks

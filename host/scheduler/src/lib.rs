@@ -63,7 +63,7 @@ pub struct ClaimOptions {
 }
 
 impl ClaimOptions {
-    /// Returns `true` unless the configuration differs, in which case the supervisor replaces the scheduler (SCH-3).
+    /// Returns `true` unless the configuration differs, in which case the supervisor replaces the scheduler.
     /// `calls_waiting` is a live counter and not a setting, so it is ignored.
     pub fn has_same_settings(&self, other: &Self) -> bool {
         let Self { poll, max_processing_rows, timeout, calls_waiting: _ } = *self;

@@ -1,4 +1,4 @@
-//! Decides when the scheduler claims beyond a pack's slots, for tenants that hold less than their share (SHR-6).
+//! Decides when the scheduler claims beyond a pack's slots, for tenants that hold less than their share.
 //!
 //! A freed slot goes to the tenant that is next by its share, but slow flows may free none for a whole deadline. A pack
 //! therefore has extra *overdraft* slots. Once no regular slot has been freed for [`OVERDRAFT_DELAY`], the scheduler

@@ -316,7 +316,6 @@ pub(super) fn log_startup(config: &Config, [intake, admin]: [SocketAddr; 2], sha
     let workers_per_pack = slots(config);
     let max_processing_rows = config.inbound.max_processing_rows.unwrap_or(rows_in_flight_max(workers_per_pack));
     let admin_scheme = if config.admin.tls_cert_file.is_some() { "https" } else { "http" };
-    // OBS-2
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         %intake,

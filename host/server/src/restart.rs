@@ -1,4 +1,4 @@
-//! Restarts the components of a host after a rewind (REW-2). The store notices one by its witness (see `sql::witness`).
+//! Restarts the components of a host after a rewind. The store notices one by its witness (see `sql::witness`).
 //!
 //! Any component may hold something that it derived from the lost commits, so all of them are replaced. The process
 //! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its

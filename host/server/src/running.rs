@@ -457,7 +457,7 @@ impl RunningApp {
         }
     }
 
-    /// Waits for the writes in flight that would be held if they were cut off, and starts no others (TL-7).
+    /// Waits for the writes in flight that would be held if they were cut off, and starts no others.
     ///
     /// This can take minutes, so every component keeps running. Any other host takes the shards meanwhile.
     async fn finish_writes(&mut self) {

@@ -61,7 +61,7 @@ fn install(config: &LogConfig, export: Option<&TraceExport>) {
         LogFormat::Json => format.json().flatten_event(true).with_span_list(false).boxed(),
     };
     // The level selects only events, so that a warning has its run's IDs even if `info` is off.
-    // What flows log is provider data, which no erasure or role would reach here (OBS-3). A later directive replaces an
+    // What flows log is provider data, which no erasure or role would reach here. A later directive replaces an
     // earlier one, so a level that names `guest` turns it on.
     let events = EnvFilter::new(format!("guest=off,{}", config.level)).and(filter_fn(|metadata| !metadata.is_span()));
     let spans = filter_fn(trace::is_logged).with_max_level_hint(LevelFilter::INFO);
@@ -117,7 +117,7 @@ impl MakeWriter<'_> for HostLog {
     }
 }
 
-/// Escapes the control characters in each log entry, whichever field they are in (OBS-12).
+/// Escapes the control characters in each log entry, whichever field they are in.
 struct EscapingStderr {
     prefix: &'static str,
     /// Replaces a line feed within an entry.

@@ -1,7 +1,7 @@
 //! Online backup and atomic restore of the SQLite store, for `forebay backup` and `forebay restore`.
 //!
 //! A backup is a plain SQLite file with a [`checksum`]. Both operations write a copy under a temporary name, verify and sync it, and then
-//! rename it. A restore that is interrupted before that rename leaves the old store usable (BAK-2).
+//! rename it. A restore that is interrupted before that rename leaves the old store usable.
 //!
 //! Blobs are response bodies that are stored as files outside the database. They cannot be rebuilt, so those in the
 //! data directory are copied to a directory beside the backup file.
@@ -153,7 +153,7 @@ pub async fn backup(
     // the time of the backup says nothing about the age of its data.
     let is_current = matches!(DataDir::try_lock(data), Ok(None));
     let (file, mut connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
-    // A host that is started on the backup then holds its work (REW-11).
+    // A host that is started on the backup then holds its work.
     sqlx::query(RECORD_BACKUP_TIME).bind(BACKUP_MARK).bind(0).execute(&mut connection).await?;
     if is_current {
         sqlx::query(RECORD_BACKUP_TIME).bind(BACKUP_WRITER).bind(now.as_millis()).execute(&mut connection).await?;

@@ -1,5 +1,5 @@
 //! Executes SQL statements in a *SQL destination*: another application's PostgreSQL or MySQL database, to which flows
-//! send statements as they send requests to an API (DST-1 to DST-7). The publisher's SQL adapter calls this module, and
+//! send statements as they send requests to an API. The publisher's SQL adapter calls this module, and
 //! owns the connections, the retries and the deadline.
 //!
 //! A *call* is one statement with one or more rows of parameters. To apply a write exactly once despite retries, its
@@ -621,7 +621,7 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
             }
         }
     }
-    // A repeated key multiplies its output, so the size is checked before anything is copied (DST-6).
+    // A repeated key multiplies its output, so the size is checked before anything is copied.
     if parts.iter().copied().map(str::len).fold(0, usize::saturating_add) > call.bytes_max {
         return Err(CallError::TooLarge);
     }

@@ -25,7 +25,7 @@ pub struct LevelGuard(Gauge, u32);
 impl Level {
     /// Publishes a pool's connection limit and returns the level of its busy connections.
     pub fn in_use(pool: &'static str, connections: u32) -> Self {
-        // Operators are promised the size of each pool in the startup log (OBS-2).
+        // Operators are promised the size of each pool in the startup log.
         tracing::info!(pool, connections, "database pool opened");
         gauge!(CONNECTIONS, "pool" => pool).set(connections);
         Self(gauge!(IN_USE, "pool" => pool))

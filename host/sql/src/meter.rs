@@ -1,5 +1,4 @@
-//! Bounds how much the server of a SQL destination, which is another application's database, may send to the host
-//! (DST-6).
+//! Bounds how much the server of a SQL destination, which is another application's database, may send to the host.
 //!
 //! Before each request, the connection sets an *allowance* of bytes on its [`Meter`]. In both the PostgreSQL and the
 //! MySQL protocol, each message starts with its length. The connection charges that length to the meter after TLS

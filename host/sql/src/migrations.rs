@@ -6,7 +6,7 @@
 //!
 //! A binary runs on a newer schema until a migration raises `compatible_from` above the binary's own version. See
 //! "Schema changes" in `docs/development/changes.md`. Checksums keep it from running on a schema that different scripts
-//! built (MIG-3).
+//! built.
 //!
 //! sqlx's migrator holds a session lock, which does not work through a transaction pooler, and refuses a MySQL database
 //! whose migration was interrupted.
@@ -88,7 +88,7 @@ const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (versi
      compatible_from BIGINT NOT NULL, statements BIGINT NOT NULL, finished BIGINT NOT NULL, checksum TEXT NOT NULL)";
 
 /// An empty table that is created when a SQLite store is being copied into this database. It keeps hosts from using the
-/// half-built database until the schema exists, and a row in it can record the move instead (MOV-3). It does not count
+/// half-built database until the schema exists, and a row in it can record the move instead. It does not count
 /// as another program's table.
 pub const MOVE_MARKER: &str = "unfinished_move";
 

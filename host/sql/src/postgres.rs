@@ -166,7 +166,7 @@ fn requests<'a>(
         } else if let Some(statement) = prepared.get(&sql) {
             requests.push(execute_prepared(client, statement.clone(), parameters).boxed());
         } else {
-            // Waiting for the prepared statement would cost a round trip, so this execution does without it (SQL-12).
+            // Waiting for the prepared statement would cost a round trip, so this execution does without it.
             // Behind a basic pooler nothing is prepared, because the next transaction may get another session.
             if route != Route::BasicPooler && preparing.insert(sql.clone()) {
                 requests.push(prepare(client, sql.clone(), parameters.types()).boxed());
@@ -184,7 +184,7 @@ fn enqueue(requests: Vec<Request<'_>>) -> Vec<Request<'_>> {
         // The first poll queues the request. No reply can have arrived yet, so a result means that encoding has failed.
         if let Some(failure) = request.as_mut().now_or_never() {
             // The server never sees a statement that cannot be encoded. The rest, which may include `COMMIT`, must not
-            // be sent, or the transaction would commit without it (SQL-2).
+            // be sent, or the transaction would commit without it.
             queued.push(future::ready(failure).boxed());
             break;
         }

@@ -21,7 +21,7 @@
 //!
 //! A firewall or a proxy may stop forwarding on all open connections without closing them. When a transaction fails, each
 //! connection that has been silent for `SILENCE` is therefore given up, instead of costing a timeout of its own. The
-//! server does not notice that either, so the next connection ends the sessions that were left behind (SQL-15).
+//! server does not notice that either, so the next connection ends the sessions that were left behind.
 //!
 //! Waiting for errors would not be enough: a connection that only reads gets none from a former primary, and neither
 //! does a privileged user's write on a read-only MySQL server. Addresses are tried one at a time, starting with the

@@ -28,7 +28,7 @@ use crate::session::{Session, SessionOptions};
 /// Age at which a server connection is replaced, so that the pool spreads over the servers of a TiDB cluster.
 const SESSION_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
-/// Number of additional connections for the reads that delivery depends on, which queries cannot use (WRK-2).
+/// Number of additional connections for the reads that delivery depends on, which queries cannot use.
 pub const RESERVED_CONNECTIONS: u32 = 2;
 
 /// Pool of read connections.

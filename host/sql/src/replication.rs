@@ -1,4 +1,4 @@
-//! A health check that tells the operator what a failover of the database server could lose (RDY-8).
+//! A health check that tells the operator what a failover of the database server could lose.
 //!
 //! It inspects the replication settings and the connected replicas, and returns one [`Finding`] for the host's health
 //! report and `forebay doctor`. It sees only what the primary reports, so it cannot detect the replication of disks

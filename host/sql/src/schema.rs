@@ -369,7 +369,7 @@ pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
         .row_buffer_size(ROW_BUFFER)
         .pragma("temp_store", "MEMORY")
         // Overwrites deleted data. Enabling this only while a tenant is erased would miss the copies of its rows that
-        // earlier updates and deletions have left behind (ERA-6).
+        // earlier updates and deletions have left behind.
         .pragma("secure_delete", "ON")
         // On macOS, `fsync` leaves the data in the drive's cache. Other systems ignore this.
         .pragma("fullfsync", "ON")

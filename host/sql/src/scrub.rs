@@ -1,4 +1,4 @@
-//! Keeps deleted data out of the SQLite file (ERA-6).
+//! Keeps deleted data out of the SQLite file.
 //!
 //! With `secure_delete`, SQLite overwrites the cells and pages that it frees. But when it moves cells to balance a
 //! b-tree, it leaves their old copies in the unallocated middle of the page, where they outlive the row. This module

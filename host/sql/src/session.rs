@@ -325,7 +325,7 @@ impl Session {
     }
 
     /// Sends `commands` in as few requests as their size allows. If they start with PostgreSQL's `BEGIN`, the first
-    /// request ends before the first write (SQL-2).
+    /// request ends before the first write.
     async fn send_all(&mut self, mut commands: &[Command<'_>], sends_begin: bool) -> Result<Vec<Output>, CommitError> {
         let mut first_write = if sends_begin { commands.iter().position(Command::is_write) } else { None };
         let mut outputs = Vec::with_capacity(commands.len());

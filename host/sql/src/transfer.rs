@@ -1,5 +1,5 @@
 //! Copies the rows of a stopped SQLite store to a database server, and reads them back to verify the copy. This is the
-//! core of a *move*, which an operator starts with `forebay migrate --to` (MOV-1 to MOV-3).
+//! core of a *move*, which an operator starts with `forebay migrate --to`.
 //!
 //! The tables and columns are those that the migrations create, so none can be forgotten. Values take the same path as
 //! in any other statement, which encodes them for each engine. One batch of rows is in memory at a time.

@@ -3,7 +3,7 @@
 //! A URL may list several hosts, of which one is the primary at any time. A [`DatabaseUrl`] has the driver's options
 //! for each of them, resolves their names, and remembers where the primary was last found, so that the next connection
 //! tries that address first. PostgreSQL URLs follow the rules of libpq, including its environment variables.
-//! Unlike libpq, a URL that says nothing about TLS verifies each server that is on another machine (SQL-3).
+//! Unlike libpq, a URL that says nothing about TLS verifies each server that is on another machine.
 
 mod error;
 

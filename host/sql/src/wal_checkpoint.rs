@@ -10,7 +10,7 @@
 //!
 //! An open read, by this or any other process, keeps the WAL from restarting. The task therefore also watches the size
 //! of the file. While that exceeds `schema::WAL_BYTES_MAX`, it keeps checkpointing even if little is written, and
-//! raises an [`Alarm`]. The first restart after the read has ended cuts the file back to that size (SQL-9).
+//! raises an [`Alarm`]. The first restart after the read has ended cuts the file back to that size.
 //!
 //! A restart only overwrites the start of the file, so old row versions can remain behind it. The erasure of a tenant's
 //! data therefore ends with a [`Truncator`], which empties the file.
@@ -114,7 +114,7 @@ impl Checkpointer {
     }
 }
 
-/// Empties the WAL, which holds earlier versions of rows (ERA-6).
+/// Empties the WAL, which holds earlier versions of rows.
 pub struct Truncator {
     path: PathBuf,
     /// Gets every error of a checkpoint. After a failed `fsync`, the kernel may drop the data and let the next one

@@ -4,7 +4,7 @@
 //! offers the right one for each kind of decision.
 //!
 //! Invariants:
-//! - Every reading of the database's clock that decides about work passes the host's clock guard (TL-14).
+//! - Every reading of the database's clock that decides about work passes the host's clock guard.
 //! - Leases and heartbeats use that clock as it is. Hosts accept a jump at different moments, and would meanwhile take
 //!   each other's leases for expired.
 
@@ -105,7 +105,7 @@ impl Store {
     ///
     /// Accepting a jump back moves the stored expiries back too. If the caller's `now` is from before that, it would
     /// make the record expire early. It is therefore capped by the present time if a jump back is pending, or if any
-    /// jump has been accepted (TL-15).
+    /// jump has been accepted.
     pub(crate) fn expiry_time(&self, now: Timestamp) -> Timestamp {
         let time = self.env.time();
         let has_jumped = time.jump_ms() < 0 || self.env.guard.host_jumps().last_number() > 0;

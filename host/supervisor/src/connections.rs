@@ -2,7 +2,7 @@
 //!
 //! While a connection is being set up or removed, it is in a *phase* (see `credentials::phases` in `forebay-tenants`).
 //! The supervisor spawns one [`ConnectionRunner`], which starts the flows of each phase, waits for their runs and then
-//! ends the phase. It follows each connection by itself, so that slow flows delay no other (APP-30).
+//! ends the phase. It follows each connection by itself, so that slow flows delay no other.
 //!
 //! Every host follows every connection that is in a phase, and any host may advance it. Each action is safe to repeat:
 //! a phase's ID is the dedup key of its Events, and the connection's stored document changes only while it is still in
@@ -191,7 +191,7 @@ impl ConnectionRunner {
     }
 
     /// Returns `true` if an operator holds all work, or the runs of `phase` are held because a rewind has brought them
-    /// back (REW-8, REW-10).
+    /// back.
     fn is_held(&self, phase: &PendingPhase) -> bool {
         let runs = phase.runs.as_deref().unwrap_or_default();
         let restored = self.tenants.restored_work();

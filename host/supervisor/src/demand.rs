@@ -1,4 +1,4 @@
-//! Decides which generations a host keeps compiled in memory, so that its memory follows what is in use (IDL-1).
+//! Decides which generations a host keeps compiled in memory, so that its memory follows what is in use.
 //!
 //! The `reconciler` asks [`Demand`] whenever work appears, and once a second. Its main input is a survey. A generation
 //! that is no longer required *lingers* for a configured period before it is unloaded. It is *retired* if it is neither

@@ -1,4 +1,4 @@
-//! Drains a generation: moves its unfinished runs to another generation of the pack, or fails them (GEN-3, RPL-6).
+//! Drains a generation: moves its unfinished runs to another generation of the pack, or fails them.
 //!
 //! `Rollouts::drain_generation` calls this for an operator's request. Before a run moves, the target's code is run
 //! against the run's journal (see `rehearsal`) to check that it can continue the run.

@@ -1,4 +1,4 @@
-//! The background task that carries out erasures: requests to delete chosen runs with all of their data (ERA-2).
+//! The background task that carries out erasures: requests to delete chosen runs with all of their data.
 //!
 //! A request only lists the runs in the store. Every host runs this task, which calls `Retention::advance_erasures`
 //! until that list is empty, so an erasure continues even if the host that began it has stopped.
@@ -22,7 +22,7 @@ pub(super) async fn run(store: Store) {
             () = store.pause(POLL_INTERVAL) => {}
         }
         // After the database was restored or has lost commits, an operator can hold all work in order to examine it.
-        // Nothing is deleted during such a hold (REW-8).
+        // Nothing is deleted during such a hold.
         while !store.tenants().directory().is_on_hold() {
             match store.retention().advance_erasures().await {
                 Ok(ErasureRound::Progressed) => {}

@@ -18,7 +18,7 @@
 //! Invariants:
 //! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
 //! - A pack's pool starts once its preconditions are met. It runs until the host stops, the pack is removed or a
-//!   precondition fails (RDY-1). Queue contents load and unload code, but never start, stop or rebuild a pool (SCH-3).
+//!   precondition fails. Queue contents load and unload code, but never start, stop or rebuild a pool.
 //! - A failure in one pack is reported through readiness and does not affect other packs.
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
@@ -581,7 +581,7 @@ impl Supervisor {
     }
 
     /// Reports what keeps work from being processed in the log and as a metric, for operators who do not poll
-    /// `/readyz` (RDY-7).
+    /// `/readyz`.
     fn report_stalls(&self) {
         let Shared { pools, deps, .. } = &*self.shared;
         let findings = [pools.findings(), deps.store.health().failing_operations()].concat();

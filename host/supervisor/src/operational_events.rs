@@ -9,7 +9,7 @@
 //! by itself.
 //!
 //! Invariants:
-//! - Problems with delivering operational events cause no further ones (OBS-7).
+//! - Problems with delivering operational events cause no further ones.
 //! - A body contains only the host's own IDs, configured names and counts, and never a provider's data (A13).
 
 use std::cmp::Reverse;

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - The rounds of a patrol never overlap, and each is followed by a pause, however long it took.
-//! - A settled patrol leaves the database alone until the time that its last round has named (WRK-4).
+//! - A settled patrol leaves the database alone until the time that its last round has named.
 //! - A failure never ends a patrol. The next round tries again.
 
 use std::time::Duration;

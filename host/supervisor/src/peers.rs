@@ -1,4 +1,4 @@
-//! Keeps what configuration files define in step with the files of all hosts of a database (FWD-2, ACC-3, NTF-5).
+//! Keeps what configuration files define in step with the files of all hosts of a database.
 //!
 //! Forwards, the bindings of configured destinations and notifications are shared, but each host has its own file, and
 //! the files differ during a rollout. Each host therefore announces what its file defines, and something stays in force

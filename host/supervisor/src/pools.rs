@@ -83,7 +83,7 @@ impl Pools {
     /// Starts the pools of `packs`, whether or not their code is loaded.
     ///
     /// Code is loaded and unloaded as work comes and goes, but the contents of a queue must never start or stop its
-    /// scheduler (SCH-3).
+    /// scheduler.
     pub(super) fn serve(&self, packs: BTreeSet<PackName>) {
         self.state.lock().serving = packs;
         self.apply_verdicts();
@@ -233,7 +233,7 @@ impl Pools {
     }
 }
 
-/// Names each exhausted resource that keeps the pools from claiming new runs (TL-11).
+/// Names each exhausted resource that keeps the pools from claiming new runs.
 fn backpressure(HostPressure { memory, disk, pool, .. }: HostPressure) -> Vec<Finding> {
     let mut findings = Vec::new();
     if memory == PressureLevel::Exhausted {

@@ -66,7 +66,7 @@ impl Preconditions {
     /// Runs the store checks and records their conclusive results.
     pub(super) async fn check(&self, store: &Store, service: &WorkItemService) {
         // The service through which pools claim can be replaced by a custom one. One that ignores the requested work
-        // types could hand the executors a kind of WorkItem that they cannot run (RDY-1).
+        // types could hand the executors a kind of WorkItem that they cannot run.
         if !service.honors_work_types() {
             let finding = Finding::critical("capability", "the claim service does not honour work types");
             self.state.lock().claims = ClaimCheck::Failed(finding.with_remedy("use one that does"));

@@ -175,7 +175,7 @@ impl DryRunner {
             let recording = Recording::load(&self.store, &self.resources, event, item, self.env.now()).await?;
             let Some(mut recording) = recording else { continue };
             // A flow's random values derive from a secret seed. If the real run can still draw more of them, the
-            // preview's output could reveal those in advance, so it runs with a seed that is no secret (RND-3).
+            // preview's output could reveal those in advance, so it runs with a seed that is no secret.
             if !Recording::is_seed_spent(item, &detail.work_items) {
                 recording.conceal_seed();
             }

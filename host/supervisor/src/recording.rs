@@ -148,7 +148,7 @@ impl Recording {
         Ok(Some(Self { input, head, ..self }))
     }
 
-    /// Returns `true` if `item` has drawn all of its random values, so that its seed predicts nothing (RND-3).
+    /// Returns `true` if `item` has drawn all of its random values, so that its seed predicts nothing.
     ///
     /// `runs` are those of its Event. An operator's replays of a run share its seed, so the last of them decides. A run
     /// that has failed, was cancelled or was skipped in favour of a later event would go on drawing in a replay.

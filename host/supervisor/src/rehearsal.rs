@@ -1,5 +1,5 @@
 //! Predicts what a generation would do with the journal of a run, before an operator replays the run or drains it to
-//! that generation (RPL-6).
+//! that generation.
 //!
 //! If the new code of a drain starts other steps, the drain cuts the journal off where they begin to differ.
 //!
@@ -210,7 +210,7 @@ impl DryRunner {
     /// Returns what `flow` starts in place of the stored `step`, for an operator to see.
     ///
     /// That step may contain secret random values which the real run has yet to use. The flow therefore runs with a
-    /// public seed, from which other values derive (RND-3).
+    /// public seed, from which other values derive.
     async fn replacement(
         &self,
         flow: &Arc<LoadedGeneration>,

@@ -5,7 +5,7 @@
 //! and the current generation keeps serving until then.
 //!
 //! A *forward* is a pack without code that copies each webhook to destinations. Forwards follow the configuration
-//! instead: each start activates the configured ones and deactivates those that were removed (FWD-2). On a shared
+//! instead: each start activates the configured ones and deactivates those that were removed. On a shared
 //! store, the [`Roster`] tells which of them other hosts still have.
 //!
 //! A forward is activated again because reverting an edit of the configuration would otherwise have no effect: its

@@ -1,4 +1,4 @@
-//! Approves and prepares the SQL statements that a pack declares for its database destinations (DST-1, DST-8).
+//! Approves and prepares the SQL statements that a pack declares for its database destinations.
 //!
 //! The statements run with the destination's login, so an admin must approve their text, unless the destination lists
 //! the pack in `trusted_packs`. `rollout` refuses to activate a generation until that has happened, and then has each

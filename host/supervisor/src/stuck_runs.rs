@@ -1,5 +1,5 @@
 //! The task that finds *stuck* runs: those that wait for a request which is held, or has been failing or blocked for
-//! [`STUCK_AFTER`]. It has them listed, and notifies the application (NTF-2). It also ends the waits that cannot end by
+//! [`STUCK_AFTER`]. It has them listed, and notifies the application. It also ends the waits that cannot end by
 //! themselves, which are expired holds and deadlocks.
 //!
 //! Every host cycles through the failing requests. A request can also be blocked without any attempt, because its

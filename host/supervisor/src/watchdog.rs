@@ -1,4 +1,4 @@
-//! The watchdog: a safety net that finds work which is due in SQL and has no recorded reason to wait (OBS-9).
+//! The watchdog: a safety net that finds work which is due in SQL and has no recorded reason to wait.
 //!
 //! Every host runs one, in periodic rounds. A round checks each [`Stage`] of the pipeline, such as claiming runs or
 //! enqueueing the ticks (due times) of schedules. A [`Stopwatch`] per stage measures for how long the same piece of
@@ -9,7 +9,7 @@
 //! The watchdog does not diagnose causes. When work has been overdue for [`STALL_AFTER`], it reports a stall,
 //! reconnects to the database and makes every component read its state again.
 //!
-//! The same reads reveal times that were stored while a clock was ahead, and the watchdog shortens those waits (TL-12).
+//! The same reads reveal times that were stored while a clock was ahead, and the watchdog shortens those waits.
 //!
 //! A false alarm rebuilds an index, so a tenant must not be able to cause one. Each stage therefore checks whether its
 //! work advances, and not how late it is.
@@ -274,7 +274,7 @@ impl Watchdog {
             && shared.pools.preconditions().verdict(&end.pack) == Verdict::Met
     }
 
-    /// Reports the runs whose requests keep failing (FND-3). That is no fault of the host's, so nothing is repaired.
+    /// Reports the runs whose requests keep failing. That is no fault of the host's, so nothing is repaired.
     async fn check_requests(&mut self, queues: &QueueProgress, now: Timestamp) -> Result<(), StoreError> {
         let groups = if queues.has_waiting_runs() { self.store.watchdog().stuck_runs(now).await? } else { Vec::new() };
         let count = BTreeSet::from_iter(groups.iter().flat_map(|group| &group.runs)).len();

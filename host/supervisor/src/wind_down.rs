@@ -1,10 +1,10 @@
 //! The background task that *winds down* runs: it ends the outstanding steps and cancels the children of runs that have
-//! ended or were cancelled (CAN-3).
+//! ended or were cancelled.
 //!
 //! A run can have too many of those for one transaction, so the transaction that ends it records the rest in the store.
 //! Every host runs this task, and any of them continues that work after a crash.
 //!
-//! The same loop wakes the waiting runs whose timers may have run out (SLP-2). A *timer* is a timeout in a flow's own
+//! The same loop wakes the waiting runs whose timers may have run out. A *timer* is a timeout in a flow's own
 //! code, with which it awaits its steps.
 
 use std::time::Duration;

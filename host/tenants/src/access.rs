@@ -313,7 +313,7 @@ impl Tenants {
         let binding = bound.as_deref();
         let limits = limits(destination, binding);
         let windows = Some((Arc::clone(&self.windows), tenant.clone()));
-        // This is a SQL database. All tenants reach it at the operator's URL and with the operator's login (DST-1).
+        // This is a SQL database. All tenants reach it at the operator's URL and with the operator's login.
         let Some(target) = destination.http() else {
             if binding.is_some_and(|binding| binding.url.is_some() || binding.credential.is_some()) {
                 return Err(Postponement::unusable(
@@ -357,8 +357,7 @@ impl Tenants {
             None => policy.credential.clone().filter(|app| self.has_connected(tenant, app)).map(AccountRule::Unbound),
         };
         credential.check_user(run)?;
-        // A connection's token is for the operator's app, so it goes only to a shared destination that names it
-        // (APP-8).
+        // A connection's token is for the operator's app, so it goes only to a shared destination that names it.
         if credential.is_connection() && (destination.name.is_owned() || policy.credential.as_ref() != Some(&id.name)) {
             return Err(misused_connection(&id.name));
         }
@@ -422,7 +421,7 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// A [`Postponement`] if the tenant has named the secret, and an operator has stored it since (ACC-19).
+    /// A [`Postponement`] if the tenant has named the secret, and an operator has stored it since.
     pub fn check_signing_secret(&self, destination: &Destination) -> Result<(), Postponement> {
         if let Some(owner) = destination.name.owner()
             && let Some(name) = destination.signing_secret()
@@ -453,7 +452,7 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// Fails unless that is a shared credential of the type `basic`. A tenant's own is never used (DST-1).
+    /// Fails unless that is a shared credential of the type `basic`. A tenant's own is never used.
     pub fn database_account(&self, destination: &Destination) -> Result<Option<(String, String)>, Postponement> {
         let Some(id) = database_credential(destination) else { return Ok(None) };
         let name = &id.name;
@@ -468,7 +467,7 @@ impl Tenants {
     /// Returns a number that identifies how a request was authenticated, or `None` if the host has no encryption key.
     ///
     /// It covers the endpoint, the credential, the signing `secrets`, and the URL, which may contain a key.
-    /// It is the same on every host, and does not change when a token is refreshed (CRD-23).
+    /// It is the same on every host, and does not change when a token is refreshed.
     ///
     /// It is stored with a message whose authentication was rejected. Once the next request would have another
     /// fingerprint, someone has replaced the credential, and the message is retried without waiting for its backoff.
@@ -551,7 +550,7 @@ impl Tenants {
             Some(id) => self.credentials.grant_id(tenant, id).ok_or_else(|| self.not_connected(tenant, id))?,
             None => CredentialId::new(Some(tenant.clone()), name.clone()),
         };
-        // A server that the tenant chose would get the app's token, and could name any account (APP-8).
+        // A server that the tenant chose would get the app's token, and could name any account.
         if connection.is_some_and(|id| redirects(binding, &id.app)) && self.credentials.is_connection(&own) {
             return Err(misused_connection(&own.name));
         }
@@ -617,7 +616,7 @@ fn misused_connection(name: &CredentialName) -> Postponement {
 }
 
 impl Access {
-    /// Header that marks a message as deliverable only while its tenant has a binding (ACC-3). It is never sent.
+    /// Header that marks a message as deliverable only while its tenant has a binding. It is never sent.
     ///
     /// A tenant's token may send to a shared destination only through a binding. Its messages get this header, so that
     /// removing the binding also stops those that are still queued.
@@ -630,7 +629,7 @@ impl Access {
         credential: Arc<ActiveCredential>,
         base: Uri,
     ) -> Result<Self, Postponement> {
-        // As part of the base URL, a secret is protected like the operator's own path and parameters (CRD-3, CRD-9).
+        // As part of the base URL, a secret is protected like the operator's own path and parameters.
         let url = url::join(&base, &credential.rendered.url_suffix).map_err(|_| {
             Postponement::unusable(
                 "the credential's `query_param` or `query` cannot be added: remove it from the destination's URL"
@@ -642,7 +641,7 @@ impl Access {
         Ok(Self { url: Some(url), credential: Some(credential), signer, retired_secrets, ..Self::default() })
     }
 
-    /// Checks that the run or message with this `stamp` may use the credential (APP-24).
+    /// Checks that the run or message with this `stamp` may use the credential.
     ///
     /// # Errors
     ///
@@ -719,7 +718,7 @@ impl Access {
         Ok(())
     }
 
-    /// Returns `true` if there is a credential, and a server could take the header `name` for it (ACC-12). Names are
+    /// Returns `true` if there is a credential, and a server could take the header `name` for it. Names are
     /// compared in their folded form, because some servers do not tell `-`, `_` and `.` apart.
     pub fn is_credential_header(&self, name: &HeaderName) -> bool {
         if self.signer.is_some() {

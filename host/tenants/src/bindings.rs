@@ -200,7 +200,7 @@ impl ResourceCache {
         }
     }
 
-    /// Deletes the bindings that have outlived their destination, so that no other inherits them (ACC-3). Returns their
+    /// Deletes the bindings that have outlived their destination, so that no other inherits them. Returns their
     /// number.
     ///
     /// `is_undefined` decides for a name without a stored destination, which a configuration file may define.

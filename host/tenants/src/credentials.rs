@@ -139,7 +139,7 @@ impl CredentialId {
 pub struct TokenClients {
     /// For shared credentials, and for the connections to them.
     pub operator: Client,
-    /// For a tenant's own credentials, which must not reach the operator's networks (TEN-3).
+    /// For a tenant's own credentials, which must not reach the operator's networks.
     pub tenant: Client,
 }
 
@@ -362,7 +362,7 @@ impl Credentials {
         self.peek(id).is_some_and(|credential| credential.document.is_tenant_defined)
     }
 
-    /// Checks that a tenant may replace or delete a credential, or send it to its own destination (ACC-19).
+    /// Checks that a tenant may replace or delete a credential, or send it to its own destination.
     ///
     /// An unused name is the tenant's to take, unless that would shadow an operator's shared credential. The name of an
     /// app is the exception, because it is meant for the tenants' connections.

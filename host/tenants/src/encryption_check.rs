@@ -1,4 +1,4 @@
-//! Checks that everything that is stored encrypted can be decrypted with this host's keys (CRD-20).
+//! Checks that everything that is stored encrypted can be decrypted with this host's keys.
 //!
 //! A host with the wrong key file would otherwise only fail once a request needs a credential. `forebay doctor` calls
 //! [`check_encryption`] once, and a running host repeats [`EncryptionCheck::run`] for `/readyz`. That reads the

@@ -34,7 +34,7 @@ impl Entry {
     }
 
     /// Returns the document to which `author` applies a patch. One that cannot be parsed is empty for an operator, who
-    /// thereby repairs it. A tenant is refused, because it could drop what an operator has set there (ACC-19).
+    /// thereby repairs it. A tenant is refused, because it could drop what an operator has set there.
     pub(crate) fn parse_for_patch<T: DeserializeOwned + Default>(&self, author: Author) -> Result<T, TenantError> {
         let document = self.parse::<T>();
         if document.is_err() && author == Author::Tenant {

@@ -67,7 +67,7 @@ impl ResourceCache {
     /// Returns the tenants that were deleted at least `grace` ago, counted from when this host saw the deletion or last
     /// failed to reach the store.
     ///
-    /// There are none during a hold. Nothing may be deleted then (REW-8).
+    /// There are none during a hold. Nothing may be deleted then.
     fn due_erasures(&self, grace: Duration) -> BTreeSet<TenantName> {
         let is_due = |tenant: &TenantName| {
             self.get(&lifecycle::key(tenant)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)

@@ -10,8 +10,8 @@
 //! Invariants:
 //! - Only a hop below the base URL carries the credential, or can invalidate it. The same holds for the destination's
 //!   headers and response rules.
-//! - A response is decoded and then masked before the caller sees any of it (CRD-1).
-//! - A decoder with a large window runs only while it holds a permit for that memory (HTP-3).
+//! - A response is decoded and then masked before the caller sees any of it.
+//! - A decoder with a large window runs only while it holds a permit for that memory.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -388,7 +388,7 @@ impl ReplyBody<'_> {
     /// Returns the start of the buffered bytes, for an operator.
     ///
     /// It is cut after masking, and only whole copies are masked. Masking a secret's start at the cut would confirm the
-    /// guesses of a sender whose input the server quotes, byte by byte (CRD-1).
+    /// guesses of a sender whose input the server quotes, byte by byte.
     pub fn excerpt(&self, bytes_max: usize) -> Bytes {
         // Masking looks this far beyond the cut, so that it finds a secret which begins before the cut.
         let held_bytes = self.access.held_bytes().max(self.access.held_word_bytes());

@@ -140,7 +140,7 @@ impl Keyring {
 
     /// Opens a resource that is about to be replaced. Returns `None` if it is damaged, so that nothing is lost with it.
     ///
-    /// Fails if this host lacks its key (CRD-20). The replacement would discard whatever it should inherit, such as a
+    /// Fails if this host lacks its key. The replacement would discard whatever it should inherit, such as a
     /// grant, and the hosts that have the right key could not read it.
     pub(crate) fn open_replaced<T: DeserializeOwned>(&self, entry: &Entry) -> Result<Option<T>, TenantError> {
         let keys = self.current().map_err(|error| TenantError::Conflict(error.to_string()))?;

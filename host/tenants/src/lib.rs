@@ -95,7 +95,7 @@ pub enum TenantError {
 }
 
 /// Memory that the tenants share for the *windows* (history buffers) of the `br` and `zstd` decoders of responses. A
-/// tiny response can make a decoder fill megabytes (HTP-3).
+/// tiny response can make a decoder fill megabytes.
 const WINDOW_BYTES_MAX: usize = 256 << 20;
 
 /// A host's view of all tenants' runtime configuration. Clones share state.

@@ -175,7 +175,7 @@ fn delete_operation(
     if entry.resource.removed {
         return Ok(None);
     }
-    // By deleting itself and being created again, a tenant would undo an operator's suspension (ACC-20).
+    // By deleting itself and being created again, a tenant would undo an operator's suspension.
     let state = Document::decode(&entry.resource).state.unwrap_or(TenantState::Active);
     if author == Author::Tenant && state != TenantState::Active {
         return Err(TenantError::Forbidden(format!(

@@ -9,7 +9,7 @@
 //! host per customer has a URL under `.invalid`, so a credential that lacks the host reaches nobody else.
 //!
 //! Invariant: a preset is expanded before a document is stored, and its name is not kept. A later version of a preset
-//! therefore cannot send a stored secret to another host (CRD-18).
+//! therefore cannot send a stored secret to another host.
 
 use std::sync::LazyLock;
 
@@ -146,7 +146,7 @@ impl ApiPreset {
     pub fn expand_destination(name: &str, document: &mut Document) -> Result<Option<&'static Self>, PresetError> {
         let Some(preset) = Self::take(document)? else { return Ok(None) };
         let mut defaults = preset.destination.clone();
-        // A tenant's own destination cannot have more than the default deadline (TEN-3).
+        // A tenant's own destination cannot have more than the default deadline.
         if name.parse().is_ok_and(|name: DestinationName| name.is_owned()) {
             defaults.remove("deadline_ms");
         }

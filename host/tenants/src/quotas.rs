@@ -3,7 +3,7 @@
 //!
 //! A tenant's [`QuotaLevel`] says how near it is to its quota, or how far over it. The store refuses input by itself,
 //! from the usage that each transaction reads. The levels that are measured here decide everything else: warnings, and
-//! which runs are postponed once a tenant is far over its quota (QUO-4).
+//! which runs are postponed once a tenant is far over its quota.
 //!
 //! A *postponed* run has no due time, and stays in the store until this task resumes it. That also applies to runs that
 //! wait for another reason than a quota: their tenant is disabled or no longer uses their pack, or an operator holds
@@ -120,7 +120,7 @@ impl ResourceCache {
         let tenants = self.tenants();
         let limited: Vec<_> = names.iter().filter(|name| tenants.quota(name) != StorageQuota::NONE).cloned().collect();
         let mut usage = self.store.tenants().usage(&limited).await?;
-        // Journals give way first, so that they raise no level (QUO-6).
+        // Journals give way first, so that they raise no level.
         match self.store.retention().make_room(&limited, &usage).await {
             Ok(true) => usage = self.store.tenants().usage(&limited).await?,
             Ok(false) => {}

@@ -8,7 +8,7 @@
 //! The reservations of all consumers share one store request, sent at most once per [`FLUSH_INTERVAL`].
 //!
 //! A consumer has one block at a time and buckets serve reservations in order, so busy consumers alternate. The
-//! connections of a tenant wait for the total limit one after another, and so get one consumer's share of it (APP-30).
+//! connections of a tenant wait for the total limit one after another, and so get one consumer's share of it.
 //!
 //! A shard cannot pace a limit by itself, because reads run on every host and a total limit spans shards. Dividing the
 //! rate by the number of hosts would waste most of it whenever one host has the traffic.
@@ -62,7 +62,7 @@ pub(crate) struct Limits {
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Consumer {
     endpoint: EndpointName,
-    /// Keeps a new tenant from waiting for the reservation of an erased one with the same name (TEN-6).
+    /// Keeps a new tenant from waiting for the reservation of an erased one with the same name.
     tenant_id: Option<u64>,
     traffic: Traffic,
 }

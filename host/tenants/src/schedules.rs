@@ -1,4 +1,4 @@
-//! A tenant's overrides of the schedules in a pack's manifest: pausing one, or giving it another period (TMR-6).
+//! A tenant's overrides of the schedules in a pack's manifest: pausing one, or giving it another period.
 //!
 //! The admin API sets them, and the supervisor reads them when it plans a schedule's ticks. Those of a tenant are one
 //! document for each pack, and apply to all of its connections. A connection's own are one further document.
@@ -26,9 +26,9 @@ pub struct ScheduleOverride {
     /// The period that replaces the timing in the manifest.
     pub every_seconds: Option<u32>,
     /// When `every_seconds` was last set or removed. The changed schedule starts with its next tick after this time,
-    /// and does not catch up on earlier ones (TMR-4).
+    /// and does not catch up on earlier ones.
     pub changed_at: Option<Timestamp>,
-    /// Whether an operator has paused it, so that the tenant can neither resume nor run it (ACC-19).
+    /// Whether an operator has paused it, so that the tenant can neither resume nor run it.
     pub is_paused_by_operator: bool,
     /// Whether an operator has set `every_seconds`, so that the tenant cannot change that.
     pub is_period_fixed: bool,

@@ -6,7 +6,7 @@
 //! Each secret is one resource. The keyring seals it before a write and opens it after a read, with a key from a file
 //! on the host.
 //!
-//! A tenant neither changes nor hides a secret of an operator's (ACC-19).
+//! A tenant neither changes nor hides a secret of an operator's.
 
 pub(crate) mod registered;
 

@@ -1,4 +1,4 @@
-//! The keys from which the random values and idempotency keys of all runs derive (RND-4).
+//! The keys from which the random values and idempotency keys of all runs derive.
 //!
 //! A run must draw the same values whenever its journal is replayed, on any host, and nobody else may be able to
 //! predict them. They are therefore derived from a secret *seed key*, which is stored encrypted like a credential. The

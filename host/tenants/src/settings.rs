@@ -23,7 +23,7 @@ pub type Settings = BTreeMap<String, String>;
 #[derive(Default, Serialize, Deserialize)]
 struct Document {
     values: Settings,
-    /// The names of the values that an operator has set, which the tenant cannot change (ACC-19).
+    /// The names of the values that an operator has set, which the tenant cannot change.
     fixed: BTreeSet<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The bearer tokens of the admin API (ACC-1). Only a token's hash is stored, in a *resource* that every host caches.
+//! The bearer tokens of the admin API. Only a token's hash is stored, in a *resource* that every host caches.
 //!
 //! A token has the form `fbt.[TENANT.]NAME.SECRET`. It names its own resource, so verifying it takes one lookup in
 //! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.
@@ -57,7 +57,7 @@ impl PresentedToken {
 }
 
 impl ResourceCache {
-    /// Returns the stored token that matches, even if it has expired, unless its tenant is being deleted (ACC-4).
+    /// Returns the stored token that matches, even if it has expired, unless its tenant is being deleted.
     pub fn verify_token(&self, presented: &PresentedToken) -> Option<Token> {
         let (token, sha256) = load(&self.get(&presented.key)?.resource)?;
         let has_tenant = token.tenant.iter().all(|tenant| self.tenants().serves(tenant));
@@ -65,7 +65,7 @@ impl ResourceCache {
         (sha256 == presented.sha256 && has_tenant).then_some(token)
     }
 
-    /// Returns `true` if a stored token must be refused until an operator has reviewed it (REW-9).
+    /// Returns `true` if a stored token must be refused until an operator has reviewed it.
     ///
     /// A rewind brings back the tokens that the lost commits have revoked.
     pub fn is_token_suspended(&self, presented: &PresentedToken) -> bool {

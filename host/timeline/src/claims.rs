@@ -283,7 +283,7 @@ impl Claims {
     /// Applies a feed row idempotently. `lane` is `None` if the message does not belong in a queue.
     ///
     /// A row that is `publishing` without a claim is inherited, because the feed will not deliver the attempt's outcome.
-    /// The attempt may even be that of a later owner, if this host has not noticed the loss of its lease (TL-13).
+    /// The attempt may even be that of a later owner, if this host has not noticed the loss of its lease.
     pub(super) fn apply(
         &mut self,
         batch: &mut IndexBatch<'_>,
@@ -628,7 +628,7 @@ impl Claims {
                 break;
             }
             // This normally chooses the head. After repeated failures it may choose a message that has not been tried,
-            // so that messages which always fail do not delay good ones (LAN-8).
+            // so that messages which always fail do not delay good ones.
             let (head, pick) = match schedule.choose(batch, head, now.earliest)? {
                 Choice::Send(entry, pick) => (entry, pick),
                 Choice::Searching => {

@@ -1,4 +1,4 @@
-//! Tracks which attempts may still be in flight on some host, so that a shard's new owner does not recover them (TL-7).
+//! Tracks which attempts may still be in flight on some host, so that a shard's new owner does not recover them.
 //!
 //! A shard moves between hosts without waiting for its requests. The new owner *recovers* an attempt that has no
 //! outcome by recording it as uncertain, after which the message may be sent again. That must not happen while the

@@ -1,4 +1,4 @@
-//! Records how long ready, healthy lanes have waited, and compares that with the registered bounds (DRR-5, DRR-9).
+//! Records how long ready, healthy lanes have waited, and compares that with the registered bounds.
 //!
 //! A lane is *ready* if it could send a message now, and *healthy* unless its own destination is what makes it wait.
 //! Such a lane waits only for the host, whose scheduler serves the lanes round robin. A claim's wait ends with its
@@ -11,7 +11,7 @@
 //! restart.
 //!
 //! Windows that cannot be stored are kept in memory. That buffer is a resource like any other: claims slow down and
-//! then stop as it fills (WRK-3).
+//! then stop as it fills.
 
 mod period;
 

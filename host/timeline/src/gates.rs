@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the gates are checked while the database is in use, in case a wakeup was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same if other hosts can change them. Each host can lose a write until it learns of a closed guard (LAN-10).
+/// The same if other hosts can change them. Each host can lose a write until it learns of a closed guard.
 const SHARED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Snapshot of all paused and closed gates, and of the backoffs that shards have stored.

@@ -150,7 +150,7 @@ pub enum TimelineError {
     Store(StoreError),
 }
 
-/// Records a rewind of which only the indexes have evidence, before any shard sends what it has brought back (REW-10).
+/// Records a rewind of which only the indexes have evidence, before any shard sends what it has brought back.
 /// After a kill, their witnesses are newer than the one that the store has saved.
 async fn check_witnesses(directory: &Path, memory: &MemoryBudget, store: &Store) -> Result<(), StoreError> {
     for shard in (0..store.shard_count()).map(ShardId) {
@@ -345,7 +345,7 @@ impl Timeline {
         self.shards.get(usize::from(shard.0))?.status.stall.lock().clone()
     }
 
-    /// Names each exhausted resource that stops the claims of a shard (TL-11).
+    /// Names each exhausted resource that stops the claims of a shard.
     ///
     /// Only a full disk makes the host unready. Load can exhaust the others, and must not take hosts out of service.
     pub fn backpressure(&self) -> Vec<Finding> {
@@ -356,8 +356,8 @@ impl Timeline {
         Resource::ALL.into_iter().filter(is_exhausted).map(describe_exhaustion).collect()
     }
 
-    /// Describes the waits of lanes in the last hour that exceeded their configured bounds, on any host (DRR-9), and
-    /// the lanes and requests on this host that have been waiting for long (OBS-16).
+    /// Describes the waits of lanes in the last hour that exceeded their configured bounds, on any host, and
+    /// the lanes and requests on this host that have been waiting for long.
     pub fn service_findings(&self) -> Vec<Finding> {
         [self.evidence.findings(), self.reports.findings(), self.waits.findings()].concat()
     }

@@ -173,7 +173,7 @@ fn exhausted_resource(pressure: &watch::Receiver<ResourcePressure>) -> Option<Re
 }
 
 impl HostHeartbeat {
-    /// Withdraws from all shards for as long as this host lacks a resource that other hosts may have (TL-11).
+    /// Withdraws from all shards for as long as this host lacks a resource that other hosts may have.
     pub(super) async fn withdraw_while_exhausted(
         self,
         pressure: watch::Receiver<ResourcePressure>,

@@ -27,7 +27,7 @@ pub(super) const ROWS_MAX: u32 = 256;
 /// Maximum number of payloads that are in memory at a time.
 const PAYLOADS_MAX: usize = 16;
 
-/// Longest backoff after a recovered attempt. The host failed, so there is no reason to spare the destination (TL-10).
+/// Longest backoff after a recovered attempt. The host failed, so there is no reason to spare the destination.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Placeholder for unknown destinations. Never applied, because their messages wait for an operator.
@@ -71,7 +71,7 @@ pub(super) async fn recover_attempts(
     Ok(())
 }
 
-/// Returns those of `rows` that are steps which are not safe to repeat (HTP-5).
+/// Returns those of `rows` that are steps which are not safe to repeat.
 async fn unrepeatable_steps(
     store: &Store,
     destinations: &Destinations,

@@ -1,4 +1,4 @@
-//! Retries a message at once when the credential that its destination rejected has been replaced (CRD-23).
+//! Retries a message at once when the credential that its destination rejected has been replaced.
 //!
 //! The row of such a message has the fingerprint of the credential that it was sent with. A background task on each
 //! shard's owner scans those rows. It compares each fingerprint with that of the credential that it would send now. It

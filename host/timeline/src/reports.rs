@@ -273,7 +273,7 @@ impl LaneReports {
         reports.insert(shard, ShardReport { worst: endpoints, blocked, failing, other, busy_tenants, findings_from });
     }
 
-    /// Describes the longest lasting wait for each reason (OBS-16).
+    /// Describes the longest lasting wait for each reason.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let reports = self.shards.lock();
         let mut waits = Vec::new();

@@ -101,7 +101,7 @@ struct ScheduledLane {
     /// Set while the lane is *deferred*: its destination keeps failing, and its head, which this names, has to wait for
     /// other messages to be tried. The lane stays out of the round robin meanwhile (see `doubt`).
     deferred_head: Option<MessageId>,
-    /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
+    /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh.
     tenant_id: Option<u64>,
 }
 

@@ -241,7 +241,7 @@ impl<'s> Session<'s> {
         let time = self.clock.read();
         if self.clock.was_set_back() {
             // The ends of this session's circuit breaks and backoffs were computed while the clock was ahead, and would
-            // now be much too late. A new session starts without them (TL-12).
+            // now be much too late. A new session starts without them.
             self.status.request_repair(Repair::Restart);
         }
         let is_lease_valid = self.clock.monotonic() < held.deadline;
@@ -633,7 +633,7 @@ impl<'s> Session<'s> {
         self.wake_timers();
     }
 
-    /// Closes the index without waiting for the attempts in flight, which the next owner inherits (TL-7).
+    /// Closes the index without waiting for the attempts in flight, which the next owner inherits.
     async fn close(mut self, mut end: SessionEnd) -> SessionEnd {
         // Leave claims that have not started admission to the next owner.
         self.ctx.publisher.recall(self.lease.lease(), |_| true);

@@ -228,7 +228,7 @@ impl Shard {
         let reassigned = async {
             self.ctx.placement.clone().reassigned(self.id).await;
             // A flow's requests are preferably queued in a shard of its own host, so that the responses arrive where
-            // the run is in memory. New ones now go to the host's other shards (STP-17).
+            // the run is in memory. New ones now go to the host's other shards.
             self.ctx.store.shards().set_local(self.id, false);
             // The next owner learns of the change only with its next heartbeat, so this host serves the shard until
             // then.
@@ -388,7 +388,7 @@ impl Shard {
         if index.has_ordering_conflict(destinations)? { Err(RebuildReason::OrderingChanged) } else { Ok(index) }
     }
 
-    /// Rejects a local index that was derived from commits which the database has lost (REW-3).
+    /// Rejects a local index that was derived from commits which the database has lost.
     ///
     /// That happens in a rewind.
     ///

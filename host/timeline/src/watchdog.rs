@@ -1,4 +1,4 @@
-//! The timeline's part of the watchdog, which notices a shard that has stopped delivering, and repairs it (OBS-9).
+//! The timeline's part of the watchdog, which notices a shard that has stopped delivering, and repairs it.
 //!
 //! A change of a message waits in the outbox table until it gets a sequence number, which puts it into the shard's
 //! feed. The shard's session applies the feed to its index. Each round reads the shards' feed positions and a page of
@@ -423,7 +423,7 @@ fn is_due(entry: &MessageEntry, now: Timestamp) -> bool {
     entry.state == MessageState::Publishing || (entry.state.is_pending() && entry.eligible_at <= now)
 }
 
-/// Returns `true` if a host computed the message's wait from a time that has not come yet (TL-12).
+/// Returns `true` if a host computed the message's wait from a time that has not come yet.
 ///
 /// A due time that the sender chose never counts. It may be the present clock that is wrong, and such a message must
 /// not be sent early.

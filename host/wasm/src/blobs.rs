@@ -1,6 +1,6 @@
 //! Implements the import `steps.read-blob`, the only one that waits for I/O.
 //!
-//! A guest must get the same results whenever it is executed again (GST-5). A blob never changes, so reading one is
+//! A guest must get the same results whenever it is executed again. A blob never changes, so reading one is
 //! safe.
 //!
 //! The wait counts against the deadline of the current segment, which bounds how long the guest keeps its instance. The

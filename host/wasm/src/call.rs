@@ -45,7 +45,7 @@ pub(super) struct InstancePool {
     pub(super) engine: Engine,
     pub(super) permits: Arc<Semaphore>,
     /// Shares half of the instances between tenants. A tenant that is below its guaranteed share may overdraw this
-    /// semaphore, and the other half of the instances is there to cover that (SHR-6).
+    /// semaphore, and the other half of the instances is there to cover that.
     pub(super) shares: Arc<FairSemaphore>,
     pub(super) waiting: WaitingCalls,
     pub(super) cores: Arc<Cores>,

@@ -1,7 +1,7 @@
 //! Turns untrusted components into machine code, and caches it.
 //!
 //! A few kilobytes of WebAssembly can keep a validator or compiler busy for hours, or make it allocate gigabytes, and
-//! neither can be interrupted. So the host leaves both to a child process that has limits (GST-10).
+//! neither can be interrupted. So the host leaves both to a child process that has limits.
 //!
 //! No list of static limits covers all such components: types can double at each level of nesting, and two bytes of
 //! data can span a large memory image. The child's time limit is on CPU time, so that a busy host rejects no good pack.

@@ -1,4 +1,4 @@
-//! Shares the CPU cores between the guests of all tenants and packs (SHR-6).
+//! Shares the CPU cores between the guests of all tenants and packs.
 //!
 //! Every call into a guest is polled through [`Cores::compute`], and computes only during a [`TimeSlice`]. A slice ends
 //! after a [`TICK`], or earlier if the guest returns or waits. These rules decide who gets the next one:

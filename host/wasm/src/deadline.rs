@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 /// Bounds the time that a flow spends computing and reading. Waits for a core or an instance do not count, because
-/// other flows decide how long they take (GST-2). Clones share state.
+/// other flows decide how long they take. Clones share state.
 #[derive(Clone)]
 pub struct Deadline(Arc<[Arc<Mutex<Countdown>>]>);
 

@@ -137,7 +137,7 @@ fn slots(options: &GuestOptions) -> u32 {
     options.instances_max.saturating_add(options.parked_max).saturating_add(TRIALS_MAX)
 }
 
-/// Returns how much of its memory a pool slot keeps after an instance has ended (GST-13).
+/// Returns how much of its memory a pool slot keeps after an instance has ended.
 ///
 /// Nothing can free that memory, and small runs that grow just before they end leave it in every slot. All slots
 /// together therefore keep no more than the host's budget for the memory of all guests.

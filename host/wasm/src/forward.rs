@@ -1,4 +1,4 @@
-//! The built-in flow of a pack whose manifest has `[forward]`, which sends each event to all its destinations (FWD-1).
+//! The built-in flow of a pack whose manifest has `[forward]`, which sends each event to all its destinations.
 //!
 //! It is native, so it needs no toolchain or WebAssembly instance and never copies a body. Like a pack's own code, it
 //! depends only on the event and the manifest, so executing it again gives the same messages.

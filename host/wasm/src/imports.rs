@@ -5,7 +5,7 @@
 //! loaded.
 //!
 //! Invariants:
-//! - Imports return the same values in every journal replay (GST-5). Only `steps.read-blob` performs I/O.
+//! - Imports return the same values in every journal replay. Only `steps.read-blob` performs I/O.
 //! - A log line contains only the guest's message and its origin. The host adds no event content.
 
 use std::collections::BTreeMap;

@@ -107,7 +107,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
                 if let Some(successor) = successor {
                     // A successor continues the run as a new execution with an empty journal. A shielded step is
                     // carried out even if the run is cancelled, so that a flow can clean up. The guest may have left
-                    // the shield on, but a cancelled run must not continue (CAN-3).
+                    // the shield on, but a cancelled run must not continue.
                     commands.extend([Command::Shield(false), Command::Start(successor)]);
                 }
                 validate_result(result, count, &manifest, started_at)

@@ -1,4 +1,4 @@
-//! Collects a guest's log lines, tags and progress until they are stored with its run (RUN-4, TAG-1, RPT-1).
+//! Collects a guest's log lines, tags and progress until they are stored with its run.
 //!
 //! *Tags* are labels that a flow puts on its run, and its *progress* is a value with which it reports how far it has
 //! come. The guest's imports write all three here, and the executor includes them in the run's next commit.

@@ -1,4 +1,4 @@
-//! Limits the rate at which each tenant's guests write to the host's log (OBS-15).
+//! Limits the rate at which each tenant's guests write to the host's log.
 //!
 //! A guest's own budget, `limits.log_kib`, does not suffice, because it is renewed at every await. The log that is
 //! stored with a run is bounded separately, and still gets the lines that are left out here.

@@ -1,4 +1,4 @@
-//! The one budget for the memory of all guests, whether they are executing or resident (GST-13).
+//! The one budget for the memory of all guests, whether they are executing or resident.
 //!
 //! Resident runs are a cache, so they get what executing guests leave, and are evicted when those grow. Each executing
 //! guest has a [`Charge`]. It may grow at once if its *holder*, the pair of its tenant and pack, then has at most

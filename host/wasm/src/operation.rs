@@ -121,7 +121,7 @@ pub(super) fn take_successor(
         ));
     }
     // When a tenant connects its account at a provider, the host runs flows that try the new tokens or key. Until they
-    // have ended, only those very executions may use them, so a successor could not (APP-11).
+    // have ended, only those very executions may use them, so a successor could not.
     let mut connection_flows = manifest.connections.iter().flat_map(|flows| flows.names());
     if matches!(event.trigger, types::Trigger::Start) && connection_flows.any(|name| name.as_str() == event.route) {
         return Err(bad_output("the flow of a connection cannot continue as a new execution: start a child instead"));

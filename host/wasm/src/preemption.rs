@@ -1,4 +1,4 @@
-//! Makes a running guest yield often, and traps it once its deadline has passed (GST-2).
+//! Makes a running guest yield often, and traps it once its deadline has passed.
 //!
 //! A yield only returns to `cores`, which shares the CPU among guests and decides whether this one's turn, its *time
 //! slice*, is over. A guest yields in two cases:

@@ -1,8 +1,7 @@
-//! The `random` import, which gives a guest numbers and secure bytes that are the same whenever its run executes
-//! (GST-5).
+//! The `random` import, which gives a guest numbers and secure bytes that are the same whenever its run executes.
 //!
 //! A flow is executed again after a failure or a restart, and must then make the requests that its journal has
-//! recorded. Both sequences therefore derive from the run's [`RandomSeed`], in counter mode (RND-1), and neither
+//! recorded. Both sequences therefore derive from the run's [`RandomSeed`], in counter mode, and neither
 //! algorithm may ever change.
 //!
 //! The exception is an operator's replay, which draws anew the values of a rejected write, as its [`Redraw`] decides.
@@ -44,7 +43,7 @@ impl RandomSeed {
     /// was created.
     ///
     /// The seed depends on the identity of the Event rather than on its ID, so an Event that the database has lost gets
-    /// the same seed when it is received again (STP-14).
+    /// the same seed when it is received again.
     pub fn derive(key: &[u8; 32], event: &Event, timer: Option<&DueAction>) -> Self {
         // The timestamp in a timer's ID is left out, because only the rest stays the same if the database loses the
         // timer and it is created again.

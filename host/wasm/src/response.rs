@@ -11,7 +11,7 @@ use http::{HeaderName, HeaderValue};
 
 /// Maximum size of all names and values together. Proxies commonly reject more.
 const HEADER_BYTES_MAX: usize = 16 * 1_024;
-/// The headers that affect nothing but their own response (ANS-3).
+/// The headers that affect nothing but their own response.
 ///
 /// All tenants share the origin, and browsers and proxies act on an open-ended set of names, many of which begin with
 /// `x-`. The last four are those that providers ask for.

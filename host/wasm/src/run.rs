@@ -180,8 +180,7 @@ impl Run {
         }
     }
 
-    /// Returns the number of a write that could be sent twice if the run committed what its guest has done so far
-    /// (RPL-6).
+    /// Returns the number of a write that could be sent twice if the run committed what its guest has done so far.
     ///
     /// This concerns an operator's replay, which inherits the steps of an earlier execution. If the flow has changed or
     /// not come to an inherited write, the commit forgets that write, and nothing would keep the flow from sending it

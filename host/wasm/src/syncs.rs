@@ -1,4 +1,4 @@
-//! Recognizes the steps of the SDKs' sync helpers (APP-31). The host refuses their statements if those would mix the
+//! Recognizes the steps of the SDKs' sync helpers. The host refuses their statements if those would mix the
 //! rows of two connections, and gives a sync that the tenant runs the records of its connection.
 //!
 //! A helper calls the pack's own `save` and `delete`, whose statements look like any other. It does so only between two

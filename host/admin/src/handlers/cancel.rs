@@ -1,4 +1,4 @@
-//! Cancels runs, one at a time or in batches (CAN-1 to CAN-3).
+//! Cancels runs, one at a time or in batches.
 //!
 //! The store first commits the cancellation. A flow may then compensate, unless the request passes `force`. Ending the
 //! run's pending steps and its children is the wind-down, which takes further transactions. The request does the first
@@ -110,7 +110,7 @@ fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<
     }
 }
 
-/// Returns the error for a replay or redrive of work that belongs to the cancelled run `chain` (CAN-5).
+/// Returns the error for a replay or redrive of work that belongs to the cancelled run `chain`.
 ///
 /// A replay executes a run again, and a redrive sends a failed message again. Neither may undo a cancellation by
 /// accident.

@@ -1,4 +1,4 @@
-//! Shows and accepts clock jumps (TL-14).
+//! Shows and accepts clock jumps.
 //!
 //! The host distrusts the new time while a [jump](forebay_core::clock) is pending. An operator who knows that the new
 //! time is right can accept it here.

@@ -2,7 +2,7 @@
 //!
 //! A connection is created when the customer opens a single-use link, or directly with `PUT`.
 //!
-//! Grants are stored among the credentials, but these operations reach no other kind of credential (APP-9).
+//! Grants are stored among the credentials, but these operations reach no other kind of credential.
 
 use std::collections::BTreeSet;
 

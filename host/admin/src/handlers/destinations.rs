@@ -276,7 +276,7 @@ fn restore_shown(old: &Document, new: &mut Document) {
 
 /// Returns the settings in a row, and the keys of those that a tenant's token has set.
 ///
-/// A damaged row is empty for an operator. A tenant is refused, because it could shed an operator's limits (ACC-19).
+/// A damaged row is empty for an operator. A tenant is refused, because it could shed an operator's limits.
 fn parse_row(caller: &Caller, row: &DestinationRow) -> Result<(Document, Vec<String>), ApiError> {
     let document = serde_json::from_str::<Document>(&row.document);
     if document.is_err() {

@@ -1,5 +1,4 @@
-//! `POST /api/v1/runs/erase`, which deletes the runs of one person and everything that derives from them (ERA-1 to
-//! ERA-6).
+//! `POST /api/v1/runs/erase`, which deletes the runs of one person and everything that derives from them.
 //!
 //! The request selects the runs by an ID, a key or a tag. The handler only records the erasure in the store. A
 //! background task carries it out, and the handler polls for a while so that it can usually report completion.

@@ -179,7 +179,7 @@ async fn export_fixture(
     redact::check_fixture(&caller, &recording, &fixture)?;
     // A run's random values derive from a secret seed, which also yields those that the flow has used without sending
     // them, and that no journal shows. Only an admin gets it, who could obtain those values anyway by previewing other
-    // code. Even then the seed must be *spent*: the run can draw no more values from it (RND-3).
+    // code. Even then the seed must be *spent*: the run can draw no more values from it.
     let is_admin = caller.tenant.is_none() && caller.has_role(Role::Admin);
     if is_admin && Recording::is_seed_spent(item, &detail.work_items) {
         let audit = AuditDetails(vec![("seed_of", item.id.to_string())]);

@@ -1,4 +1,4 @@
-//! `GET /api/v1/executions/{id}`: the details of a run, for operators and authors of packs (RUN-3).
+//! `GET /api/v1/executions/{id}`: the details of a run, for operators and authors of packs.
 //!
 //! Most runs have one execution, and get another when their flow continues afresh or an operator replays them. Each has
 //! its own journal.

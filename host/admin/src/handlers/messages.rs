@@ -238,7 +238,7 @@ async fn redrive(
     let mut batch = batch.retain(|id| check_message(&deps, &caller, id, MessageChange::Redrive)).await?;
     if !options.include_cancelled {
         // If the run or an ancestor was cancelled, its failed messages are skipped, so that a bulk redrive does not
-        // revive work that somebody has stopped (CAN-5).
+        // revive work that somebody has stopped.
         let chains = deps.store.runs().cancelled_chains_of(&batch.ids).await?;
         batch = batch.retain(|id| ready(chains.get(&id).map_or(Ok(()), |chain| Err(left_out(*chain))))).await?;
     }

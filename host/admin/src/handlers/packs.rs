@@ -112,7 +112,7 @@ fn unstarted_runs(keep_runs: bool) -> UnstartedRuns {
     if keep_runs { UnstartedRuns::Keep } else { UnstartedRuns::Move }
 }
 
-/// Fails if only an admin may deploy `pack`, because one has deactivated or removed it (ACC-21). Otherwise returns the
+/// Fails if only an admin may deploy `pack`, because one has deactivated or removed it. Otherwise returns the
 /// generation that must still be active at the caller's activation, so that this cannot undo a concurrent deactivation.
 async fn check_deployer(
     deps: &AdminDeps,

@@ -1,4 +1,4 @@
-//! Reading and deleting the records of packs (REC-1), and following their feed (REC-2). Only flows write records.
+//! Reading and deleting the records of packs, and following their feed. Only flows write records.
 
 use axum::Json;
 use axum::extract::State;

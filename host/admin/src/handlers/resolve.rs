@@ -1,4 +1,4 @@
-//! Resolves uncertain messages and held steps, one at a time or in batches (HLD-1).
+//! Resolves uncertain messages and held steps, one at a time or in batches.
 //!
 //! To *resolve* an uncertain attempt is to say what has happened. A held step is a run's request whose message waits
 //! for that. An operator can address it by its message or by its run, and an application only by its run.
@@ -170,7 +170,7 @@ async fn resolve_steps(
 }
 
 /// Allows a tenant's token to decide only about the tenant's own destinations, and about those that it calls with its
-/// own connection. At any other, it could repeat or pretend an effect in the operator's account (ACC-16).
+/// own connection. At any other, it could repeat or pretend an effect in the operator's account.
 fn check_account(deps: &AdminDeps, caller: &Caller, name: &DestinationName) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     if caller.manages(name) {

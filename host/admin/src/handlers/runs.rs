@@ -1,7 +1,7 @@
 //! Listing, showing, skipping and replaying runs. `start` creates them, and `cancel` ends them.
 //!
 //! A *run* is one job as users see it. It is stored as a *chain* of one or more WorkItems, its executions, and has the
-//! ID of the first (RUN-5).
+//! ID of the first.
 //!
 //! A failed run can block its ordering lane. An operator then either *skips* it, which lets the next run start, or
 //! replays it. A replay takes over the completed steps of the failed execution. It is refused if it could repeat a
@@ -159,7 +159,7 @@ async fn list(
         ));
     }
     let (since, until) = period.bounds()?;
-    // A search would confirm guesses at the keys and tags that a monitor does not see (ACC-17).
+    // A search would confirm guesses at the keys and tags that a monitor does not see.
     let role_for_all_runs = if tag.is_some() || source_key.is_some() { Role::Read } else { Role::Monitor };
     let mut offered_by = None;
     if !caller.has_role(role_for_all_runs) {

@@ -1,4 +1,4 @@
-//! Listing, pausing and changing the period of a pack's schedules, for a tenant or a connection (TMR-6).
+//! Listing, pausing and changing the period of a pack's schedules, for a tenant or a connection.
 //!
 //! A tenant and the application may control a schedule that names an `app`. Any other is the operator's.
 //! `POST /api/v1/runs` runs a schedule at once.

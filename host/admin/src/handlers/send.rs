@@ -171,7 +171,7 @@ pub(super) async fn receive<T: Send + 'static>(
     let services = deps.services()?;
     let (json, permit) = services.sends.receive(tenant, body).await?;
     // A stale cache of the destinations would skip a subscriber that another host has just added, and the response
-    // would still be `202` (SND-4).
+    // would still be `202`.
     let resources = services.resources();
     tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
     // The token is checked again, because a client could withhold its body until after the token was revoked.
@@ -204,7 +204,7 @@ fn is_expensive_to_parse(json: &[u8]) -> bool {
 }
 
 /// Confines a tenant's token to the tenant's own destinations, and to the shared ones for which an admin has given it a
-/// binding. Any other shared destination would lend it the operator's signature, credential and network access (ACC-3).
+/// binding. Any other shared destination would lend it the operator's signature, credential and network access.
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
@@ -380,7 +380,7 @@ impl Sender {
             return Err(ApiError::NotFound(format!("messages[{index}]: destination `{name}`")));
         }
         // This destination takes only the host's own notifications about runs and connections. The publisher would fail
-        // any other message, long after the sender has been told that it is accepted (NTF-3).
+        // any other message, long after the sender has been told that it is accepted.
         if self.services.destinations.notification_destination().as_ref() == Some(name) {
             return Err(ApiError::Forbidden(format!(
                 "messages[{index}]: destination `{name}` is reserved for notifications: send this to another"

@@ -1,7 +1,7 @@
 //! What applications give to packs: `POST /api/v1/runs` starts a flow, and `POST /api/v1/signals` sends a signal.
 //!
 //! Both are admitted like the messages of the send API (see `send::receive`), and are then stored as Events, in the
-//! same way as a webhook (RUN-1, SIG-1). That is why [`Parser`] builds a [`Webhook`].
+//! same way as a webhook. That is why [`Parser`] builds a [`Webhook`].
 //!
 //! Unless the caller is an operator, the pack's manifest must *offer* the flow or the signal, by listing it under
 //! `api`.
@@ -222,7 +222,7 @@ async fn store(
     Ok(Stored { event, new_run, audit })
 }
 
-/// Fails unless the run that the signal `event` has named has received it (SIG-5).
+/// Fails unless the run that the signal `event` has named has received it.
 async fn check_received(deps: &AdminDeps, event: EventId) -> Result<(), ApiError> {
     let signal = deps.store.queries().event(event).await?.and_then(|event| event.signal);
     if signal.is_some_and(|signal| signal.state == api::SignalState::Consumed) {
@@ -370,8 +370,7 @@ impl Parser {
         Ok(key.map(|key| scoped_key(&self.caller, &key)))
     }
 
-    /// Fails unless `name` is in `offered`, which is the list `key` of the manifest, or the caller is an operator
-    /// (ACC-15).
+    /// Fails unless `name` is in `offered`, which is the list `key` of the manifest, or the caller is an operator.
     fn check_offered<T: PartialEq + Display>(&self, name: &T, offered: &[T], key: &str) -> Result<(), ApiError> {
         if self.caller.is_operator() || offered.contains(name) {
             return Ok(());

@@ -167,7 +167,7 @@ async fn set(
     describe_one(&deps, &services, name).await
 }
 
-/// Fails if a new tenant `name` would take over somebody else's files in the secrets directory (TEN-6).
+/// Fails if a new tenant `name` would take over somebody else's files in the secrets directory.
 ///
 /// An erasure leaves those files, because they are the operator's, and are often read-only or copied from elsewhere.
 /// An admin may have prepared them for a name that has never been used.

@@ -1,6 +1,6 @@
 //! Creating, listing and revoking API tokens.
 //!
-//! A new token never has more rights than its creator (ACC-3): only admins create tokens, [`Scope::Tenant`] limits the
+//! A new token never has more rights than its creator: only admins create tokens, [`Scope::Tenant`] limits the
 //! token to the creator's tenant, and [`expiry`] bounds its lifetime.
 
 use axum::Json;

@@ -1,4 +1,4 @@
-//! Finds out why runs wait, beyond what their rows say (RUN-6). `runs` calls [`explain`] before it returns any.
+//! Finds out why runs wait, beyond what their rows say. `runs` calls [`explain`] before it returns any.
 //!
 //! A run's row says, for example, only that it waits for a request. That request is a message in a lane, and may be
 //! delayed by a paused destination, a rate limit or a missing connection. This module looks for such a cause as

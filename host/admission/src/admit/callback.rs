@@ -1,4 +1,4 @@
-//! Admits requests to callback URLs (SIG-4).
+//! Admits requests to callback URLs.
 //!
 //! A flow can create a single-use *callback URL*, give it to another service, and wait for the request to it. The URL
 //! ends in a secret token, which takes the place of a signature. The request is stored as a signal for the waiting run.

@@ -1,4 +1,4 @@
-//! Stores the events of a verified request to the route of an app (APP-15 to APP-19).
+//! Stores the events of a verified request to the route of an app.
 //!
 //! [`Intake::distribute`] stores each account's events for its connection. If that cannot take them yet, they are
 //! parked, and handed over later.
@@ -191,8 +191,7 @@ impl Intake {
         Ok(self.acknowledge_distribution(progress.distribution, &request.entry))
     }
 
-    /// Stores `claim`, if the route needs one. Returns `false` if the message has been used for other accounts
-    /// (APP-21).
+    /// Stores `claim`, if the route needs one. Returns `false` if the message has been used for other accounts.
     async fn claim_signature(&self, claim: Option<SignatureClaim>, deadline: Instant) -> Result<bool, Rejection> {
         let Some(SignatureClaim { signed, accounts }) = claim else { return Ok(true) };
         self.claim(signed, accounts, deadline).await

@@ -1,4 +1,4 @@
-//! Verifies a JSON Web Token in `Authorization` (ADM-11).
+//! Verifies a JSON Web Token in `Authorization`.
 //!
 //! `jsonwebtoken` parses the token and checks its issuer and audience. Its own backends would each add a second library
 //! for cryptography, so this module gives it ring's. It would also read the system's clock, so times are checked here.

@@ -207,7 +207,7 @@ impl MemoryHost {
         }
         self.set_run_timer(run, update.wake_after);
         // A flow withdraws a wait whose result it no longer wants, as after losing a race. Such waits return their
-        // signals first, so the waits of this commit get those before newer ones (SIG-1).
+        // signals first, so the waits of this commit get those before newer ones.
         let withdrawn = update.effects.iter().filter_map(|effect| match effect {
             Effect::Withdraw(number) => Some(*number),
             _ => None,

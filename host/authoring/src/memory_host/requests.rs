@@ -163,7 +163,7 @@ impl MemoryHost {
         if let Some(outcome) = outcome {
             self.carry_out(step, Scheduled::End { outcome, sent_at: entry.sent_at, reception: None }, self.now);
         } else if run.has_ended() || run.rerun.cancellation != Cancellation::None && !entry.is_shielded {
-            // A cancellation lets the attempt in flight finish, but allows no retry (CAN-1). The exception is a
+            // A cancellation lets the attempt in flight finish, but allows no retry. The exception is a
             // shielded step.
             self.end_step(step, Err(StepError::run_cancelled()));
         } else {

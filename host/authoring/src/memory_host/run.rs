@@ -63,7 +63,7 @@ pub(crate) struct HostedRun {
 
 type Arrivals = BTreeMap<u32, (Timestamp, i64)>;
 
-/// A run's steps, with the arrivals by which a journal replay delivers its signals in order (SIG-1).
+/// A run's steps, with the arrivals by which a journal replay delivers its signals in order.
 struct Journal<'a> {
     steps: &'a Vec<Step>,
     arrivals: &'a Arrivals,

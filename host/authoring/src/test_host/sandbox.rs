@@ -1,4 +1,4 @@
-//! Runs the unit tests of a JavaScript pack, which are a guest of their own (GST-12).
+//! Runs the unit tests of a JavaScript pack, which are a guest of their own.
 //!
 //! The tests are built as a separate pack with one flow, and so cannot do any I/O. To reach its simulated host, a test
 //! starts a step whose body is the request. This module answers that step and resumes the guest. `forebay pack test`

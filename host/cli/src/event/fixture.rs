@@ -40,7 +40,7 @@ pub(super) async fn export(Arguments { id, host }: Arguments) -> Result<(), CliE
     let query = Query::new(format!("/api/v1/events/{event}/fixture")).param("run", run);
     let scenario: Scenario = client.get(query.as_str()).await?.json()?;
     // The seed reveals every random value of the run, including any that it has yet to draw. The host therefore gives
-    // it only to an admin of all tenants, and only once the flow has returned (RND-3).
+    // it only to an admin of all tenants, and only once the flow has returned.
     if scenario.scenario.iter().flat_map(|entry| &entry.stored).any(|stored| stored.random_seed.is_none()) {
         eprintln!("note: the run's seed is withheld, so the fixture draws other random values");
     }

@@ -1,4 +1,4 @@
-//! `forebay run show`, and the text form of runs and executions (RUN-3).
+//! `forebay run show`, and the text form of runs and executions.
 //!
 //! A run has several executions if its flow has continued with an empty journal, or an operator has replayed it. The
 //! first execution has the run's ID. The command prints the run, and then one execution with its steps, children and

@@ -1,4 +1,4 @@
-//! The clock jumps that a store has accepted, by which a time from before them is converted (TL-15).
+//! The clock jumps that a store has accepted, by which a time from before them is converted.
 //!
 //! When the store accepts a sudden change of the wall clock as the new time, it shifts the stored ends of delays by the
 //! same amount. This module is for the times that it cannot shift: those in the journal of a run's steps, which must

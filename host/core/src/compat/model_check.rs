@@ -420,7 +420,6 @@ impl Model for Protocol {
     }
 }
 
-// OWN-8
 #[test]
 fn removing_any_fence_yields_a_counterexample() {
     for &fence in Fence::VARIANTS {
@@ -446,7 +445,6 @@ fn removing_any_fence_yields_a_counterexample() {
 mod slow {
     use super::*;
 
-    // OWN-1, OWN-2, OWN-3, OWN-4, OWN-5, OWN-6, OWN-8, COA-1, RPL-2, STA-2
     #[test]
     fn protocol_holds_in_every_interleaving() {
         for coalescing in [Coalescing::None, Coalescing::LatestBySource, Coalescing::SourceProjection] {

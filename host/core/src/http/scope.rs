@@ -7,7 +7,7 @@
 //! The base URL may have query parameters of its own, which every request below it carries.
 //!
 //! Invariants:
-//! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL (CRD-3),
+//! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL,
 //!   or from one of the operator's `redirect_hosts`.
 //! - Once a hop is outside, all later ones are, even if they lead back to the base URL.
 
@@ -31,8 +31,8 @@ pub struct Scope<'a> {
     pub base: &'a Uri,
     /// Hosts that may be called without it.
     pub hosts: &'a [HostPattern],
-    /// Hosts that count as the base URL once the API itself has redirected to them, on the same scheme and port
-    /// (HTP-9). The operator lists them for an API that redirects to another of its own hosts, which needs the
+    /// Hosts that count as the base URL once the API itself has redirected to them, on the same scheme and port.
+    /// The operator lists them for an API that redirects to another of its own hosts, which needs the
     /// credential too.
     pub redirect_hosts: &'a [HostPattern],
     /// The redirects to follow.
@@ -84,7 +84,7 @@ pub enum TargetError {
     Undeclared,
 }
 
-/// Reason why a redirect is not followed. Messages never quote its target (ACC-11).
+/// Reason why a redirect is not followed. Messages never quote its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RedirectError {
     /// The target is out of scope.

@@ -16,7 +16,7 @@ use crate::model::time::Timestamp;
 
 /// Statuses under which APIs report a limit on the caller as a whole, rather than a problem of one request.
 const THROTTLING: [u16; 8] = [400, 403, 420, 429, 430, 503, 509, 529];
-/// Statuses that point to a wrong URL or credential, which an operator can correct (LAN-5). A message must survive
+/// Statuses that point to a wrong URL or credential, which an operator can correct. A message must survive
 /// until then, so these never count as `Refused`, even if the server forbids a retry.
 const MISCONFIGURED: [u16; 4] = [403, 404, 405, 407];
 

@@ -1,4 +1,4 @@
-//! An adaptive limit on the number of requests in flight to one API, for destinations that configure none (LAN-9).
+//! An adaptive limit on the number of requests in flight to one API, for destinations that configure none.
 //!
 //! `SharedLimits` calls [`AdaptiveLimit::begin`] and [`AdaptiveLimit::end`] around every attempt. Like TCP's congestion
 //! window, the limit grows while that raises throughput, and shrinks on an *overload*, which is an attempt that the API
@@ -34,7 +34,7 @@ use crate::model::time::Timestamp;
 use crate::named_enum;
 
 /// The lowest limit. It leaves room for new messages beside a backlog that may consist of poison messages, whose
-/// attempts may hang (LAN-8).
+/// attempts may hang.
 const LIMIT_MIN: u32 = 4;
 /// A round goes on sampling for this long once the limit is in use. By then, quick requests have been replaced several
 /// times, and slow ones hold their share of the permits.

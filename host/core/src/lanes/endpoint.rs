@@ -9,7 +9,7 @@
 //! failure observed in one lane protects the retry budget of the others.
 //!
 //! A series of errors is caused either by an outage or by *poison* messages, which the destination always fails. Only
-//! trying other messages tells which. Until then, the endpoint is *in doubt* of its backlog (LAN-8):
+//! trying other messages tells which. Until then, the endpoint is *in doubt* of its backlog:
 //!
 //! - Attempts alternate between the oldest message and the newest one that has not been tried.
 //! - Each kind of [`Pick`] has its own concurrency, so poison that hangs cannot take the place of new messages.
@@ -325,7 +325,7 @@ impl Endpoint {
                 if is_probe && health == AttemptHealth::Healthy && self.doubt.is_some() =>
             {
                 // The ramp starts at the backlog's concurrency, because each doubling takes as long as a request, which
-                // adds up to minutes for a slow API (PRG-2).
+                // adds up to minutes for a slow API.
                 let limit = self.backlog_max().max(self.policy.successes_to_close);
                 self.circuit = Circuit::ramp(&self.policy, limit, openings);
             }
@@ -343,7 +343,7 @@ impl Endpoint {
     }
 
     /// Keeps the wait for the next probe short in relation to the present outage, so that work resumes soon after the
-    /// outage ends (LAN-5). A wait that only doubled could last as long again as the outage.
+    /// outage ends. A wait that only doubled could last as long again as the outage.
     fn bound_opening(&mut self, health: AttemptHealth, now: Timestamp) {
         if health == AttemptHealth::Healthy {
             self.unreachable_since = None;

@@ -1,4 +1,4 @@
-//! The *envelope*: a load, and how long a ready, healthy Destination Lane may wait under it (DRR-3, DRR-9).
+//! The *envelope*: a load, and how long a ready, healthy Destination Lane may wait under it.
 //!
 //! A lane's *service gap* is the time for which it waits to start its next attempt. The timeline measures the host's
 //! load, and compares it with the envelope to tell whether the bounds applied.

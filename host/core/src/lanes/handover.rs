@@ -1,4 +1,4 @@
-//! The rules that let a shard move while its attempts stay with the host that sends them (TL-7).
+//! The rules that let a shard move while its attempts stay with the host that sends them.
 //!
 //! A shard's new owner may find attempts that have no outcome yet. It uses these rules to decide whether their sender
 //! can still record the outcome, or whether it must *recover* them by recording that the outcome is unknown.
@@ -45,7 +45,7 @@ impl ShardEpoch {
 /// The recent heartbeats of a host, by the database's clock.
 ///
 /// Every heartbeat expires during an outage of the database, so an expired heartbeat alone does not show that a host
-/// has died. It does so only if another host has been able to write its own heartbeats all along (TL-16).
+/// has died. It does so only if another host has been able to write its own heartbeats all along.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Liveness {
     /// The first of the heartbeats that have followed each other without a long gap.

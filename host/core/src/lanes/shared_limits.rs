@@ -1,4 +1,4 @@
-//! The in-flight limits that the two unordered Destination Lanes of one tenant and destination share (LAN-1).
+//! The in-flight limits that the two unordered Destination Lanes of one tenant and destination share.
 //!
 //! An unordered lane may send many messages at once. The limits are part of an [`Endpoint`](super::Endpoint). A lane
 //! takes a permit from them for each attempt. The limit on messages is either configured, or *adaptive*, which means

@@ -1,4 +1,4 @@
-//! Keeps an outage from turning a backlog into held writes (LAN-10).
+//! Keeps an outage from turning a backlog into held writes.
 //!
 //! A write that is not safe to repeat is *lost* if its attempt ends uncertain: somebody then has to find out what has
 //! become of it. The circuit's probes would lose one each. After a few losses in a row, the guard therefore *closes*,

@@ -1,4 +1,4 @@
-//! Ties runs and messages to [connections](super::connection), and so decides whose data they see (APP-24, APP-26).
+//! Ties runs and messages to [connections](super::connection), and so decides whose data they see.
 //!
 //! Work gets an [`AccountStamp`] when it is stored, and passes it on to whatever it causes. A stamp only ever gains
 //! bindings, so work never reaches another account than the one that it began with.
@@ -269,7 +269,7 @@ impl AccountStamp {
             })
     }
 
-    /// Returns `true` unless a signal of `sender` comes from another account than the run has at that app (APP-27).
+    /// Returns `true` unless a signal of `sender` comes from another account than the run has at that app.
     pub fn hears(&self, sender: &Self) -> bool {
         sender.owner.as_ref().is_none_or(|Owner { connection, .. }| match self.bound(&connection.app, None) {
             Some(Choice::Only(number)) => number == connection.number,

@@ -2,7 +2,7 @@
 //!
 //! The JSON around the event list of a batch is the *companion context*, which each event of the batch gets too.
 //!
-//! An anomaly is recorded on the Event. It is never a reason to reject the request (ADM-7).
+//! An anomaly is recorded on the Event. It is never a reason to reject the request.
 
 use macro_rules_attribute::apply;
 

@@ -1,4 +1,4 @@
-//! The progress of a run's cancellation (CAN-1).
+//! The progress of a run's cancellation.
 //!
 //! A cancellation is first a request, so that the flow can undo its work with *shielded* steps, which are still carried
 //! out.

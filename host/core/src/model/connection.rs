@@ -1,4 +1,4 @@
-//! The life of a tenant's connections to one app, as pure transitions of a [`Roster`] (APP-24).
+//! The life of a tenant's connections to one app, as pure transitions of a [`Roster`].
 //!
 //! A *connection* is one account that a tenant has connected through an app. It has that account and one
 //! [`ConnectionId`] for life. Its name only finds it, and can pass to another connection. The terms are defined in

@@ -440,7 +440,7 @@ impl Destination {
 pub struct Spread {
     /// Number of consecutive shards among which a message's ID chooses.
     pub partitions: u16,
-    /// Whether a step goes to a shard of its run's host, if another host owns the chosen one (STP-17). The host that
+    /// Whether a step goes to a shard of its run's host, if another host owns the chosen one. The host that
     /// has the flow in memory then sends the request and receives the response itself.
     pub keeps_steps_local: bool,
     /// Whether messages with an ordering key stay in the home shard, because order holds only within one.
@@ -462,7 +462,7 @@ pub struct LaneLimits {
     /// Maximum number of messages, or the initial one if it adapts.
     pub messages: u32,
     /// If this is set, the limit on the messages of the unordered lanes rises and falls with the API's latency and
-    /// errors, up to this number (LAN-9).
+    /// errors, up to this number.
     pub adaptive_max: Option<u32>,
     /// Maximum total size of bodies and headers, in bytes.
     pub bytes: u64,

@@ -49,7 +49,7 @@ pub enum OrderingDomain {
 /// The ordering key of a lane, which is identified by its fingerprint alone.
 ///
 /// A key can be personal data, such as an email address, which must be erasable on request. The index keeps deleted
-/// values in its log, its files and its checkpoints. So only the fingerprint is stored there (ERA-1).
+/// values in its log, its files and its checkpoints. So only the fingerprint is stored there.
 #[derive(Debug, Clone, Default)]
 pub struct LaneKey {
     /// See [`OrderingDomain::fingerprint`].
@@ -143,7 +143,7 @@ impl OrderingDomain {
 
 /// Identifies an *endpoint*: one destination as a tenant uses it through one connection.
 ///
-/// Its lanes share a circuit, backoffs and limits, so that one connection delays no other (APP-30). Gates and shares
+/// Its lanes share a circuit, backoffs and limits, so that one connection delays no other. Gates and shares
 /// of the host do not depend on the connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EndpointName {

@@ -1,4 +1,4 @@
-//! The secret with which the keys of erased Events are hashed (ERA-3).
+//! The secret with which the keys of erased Events are hashed.
 //!
 //! Erasing an Event removes its personal data, but its deduplication key must stay comparable, so that a duplicate is
 //! still recognized. That key can be an email address, whose plain digest would let anyone confirm a guess. An HMAC

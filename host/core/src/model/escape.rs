@@ -1,4 +1,4 @@
-//! Keeps untrusted text from forging lines in a log, or controlling a terminal (OBS-12).
+//! Keeps untrusted text from forging lines in a log, or controlling a terminal.
 
 use std::fmt::Write;
 

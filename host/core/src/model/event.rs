@@ -26,7 +26,7 @@ pub const API_KEY_PREFIX: &str = "forebay:";
 
 /// Prefix of the dedup keys of the Events that start the flows which run when a tenant connects or disconnects an
 /// account at a provider. It extends [`API_KEY_PREFIX`] in a way that no key from the API does, so only the host can
-/// create such an Event (APP-14).
+/// create such an Event.
 pub const CONNECTION_KEY_PREFIX: &str = "forebay:connection:";
 
 /// What a key is to its event or message. The same text can stand for unrelated things in each kind.
@@ -49,7 +49,7 @@ impl KeyKind {
     pub const OF_MESSAGES: [Self; 2] = [Self::Ordering, Self::Idempotency];
 }
 
-/// Returns what precedes the `#` and the 32 digits in the dedup key of an Event that has reused `key` (ADM-5).
+/// Returns what precedes the `#` and the 32 digits in the dedup key of an Event that has reused `key`.
 ///
 /// A webhook with a known dedup key but another payload must still be kept. It is stored under this stem, followed by
 /// `#` and a digest of its content, so a search for `key` can find it by the stem.
@@ -86,7 +86,7 @@ pub struct Event {
     /// schedule or flow with which the run began, whose ordering still applies.
     pub chain_route: Option<RouteName>,
     /// A digest of what makes it this Event. It is no secret. A run's idempotency keys and random values derive from
-    /// it, so they stay the same if the database loses its latest commits and the Event is stored again (STP-14).
+    /// it, so they stay the same if the database loses its latest commits and the Event is stored again.
     pub identity: [u8; 32],
     /// Key of the object that the event describes, if the route orders by source.
     pub source_key: Option<String>,

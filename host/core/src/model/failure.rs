@@ -130,7 +130,7 @@ impl FailureClass {
         )
     }
 
-    /// Returns `true` if a retry cannot succeed (CLM-7).
+    /// Returns `true` if a retry cannot succeed.
     ///
     /// A retry runs the same deterministic code on the same journal, so it would repeat a violation or a crash.
     pub const fn is_permanent(self) -> bool {

@@ -52,7 +52,7 @@ pub struct FlowChanges {
     /// What its guest has needed so far, if one has run.
     pub usage: Option<GuestUsage>,
     /// The apps that its pack uses. If the tenant has connected another account at one of them since the run began, the
-    /// store refuses its changes of state, timers and records, and its failure blocks no later event (APP-26). Empty if
+    /// store refuses its changes of state, timers and records, and its failure blocks no later event. Empty if
     /// the commit has no such change or failure.
     pub pack_apps: Vec<CredentialName>,
 }

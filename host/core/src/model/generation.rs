@@ -25,7 +25,7 @@ use super::names::{PackName, RouteName};
 use super::pack::{GenerationNumber, KeyRule, Manifest, Route};
 use crate::named_enum;
 
-/// What a generation lets applications start, and so follow (ACC-15).
+/// What a generation lets applications start, and so follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer {
     /// Its pack.

@@ -1,4 +1,4 @@
-//! Decides whether a step's request is safe to repeat after an attempt that may have been carried out (HTP-5).
+//! Decides whether a step's request is safe to repeat after an attempt that may have been carried out.
 //!
 //! Most APIs ignore idempotency keys, so a second `POST` sends a second email. A request is therefore repeated only if
 //! its method is idempotent, or somebody who knows the API has declared it safe: the operator or a preset, the pack's

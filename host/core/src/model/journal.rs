@@ -356,7 +356,7 @@ impl JournalUpdate {
     /// Ends the new sleeps of zero length at `now`, and takes their timers out of the `messages` of this suspension.
     ///
     /// Such a sleep only begins a new segment, as the SDK does between the chunks of a body. A timer would take it two
-    /// further commits to get through the timeline (SLP-1).
+    /// further commits to get through the timeline.
     pub fn end_empty_sleeps(&mut self, messages: &mut Vec<NewMessage>, now: Timestamp) {
         let mut timers = BTreeSet::new();
         for step in self.steps.iter_mut().filter(|step| step.finished.is_none()) {

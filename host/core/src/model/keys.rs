@@ -1,4 +1,4 @@
-//! The idempotency keys of a run's requests and messages, by which a receiver recognizes a repetition (STP-14).
+//! The idempotency keys of a run's requests and messages, by which a receiver recognizes a repetition.
 //!
 //! A key is a hash of the run's identity, of what is sent, and of how often the run has sent the same before. It
 //! depends on no time, ID or step number. It therefore survives a rewind, after which the run executes again and may

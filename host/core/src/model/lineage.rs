@@ -1,4 +1,4 @@
-//! A child run's place in its family, and the rules for starting further children (CHD-2, CHD-3).
+//! A child run's place in its family, and the rules for starting further children.
 //!
 //! A *family* is a run with all its descendants. The store keeps a [`Lineage`] with each child, and consults it when a
 //! step starts another. That bounds the family's depth and size, and prevents a deadlock: runs with the same *source
@@ -89,7 +89,7 @@ impl FamilyLimits {
     /// Checks that a family with this many unfinished descendants may get another.
     ///
     /// The count in `Lineage::child` starts again whenever a run continues with an empty journal. This one does not, so
-    /// an endless chain cannot pile up children (CHD-2).
+    /// an endless chain cannot pile up children.
     ///
     /// # Errors
     ///

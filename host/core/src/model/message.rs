@@ -124,7 +124,7 @@ const OVERRIDE_HEADER_PREFIXES: &[&str] = &[
 /// Returns the name that a receiver may take the lowercase header `name` for.
 ///
 /// CGI, PHP and servers modelled on them turn header names into variables, and in doing so merge `-`, `_`, `.` and
-/// other punctuation. Every rule about header names must therefore compare this form (ACC-12).
+/// other punctuation. Every rule about header names must therefore compare this form.
 pub fn fold_header(name: &str) -> Cow<'_, str> {
     let is_folded = |character: char| !character.is_ascii_alphanumeric() && character != '-';
     if name.contains(is_folded) { name.replace(is_folded, "-").into() } else { name.into() }
@@ -257,7 +257,7 @@ pub struct NewMessage {
     pub due_after: Option<Duration>,
     /// For a step that is due at once, how long its run has been at work (its *seniority*, which starts again after a
     /// sleep, a wait or many steps). An unordered lane ranks the message as if it had been due for that long, so that
-    /// older runs finish first (STP-16).
+    /// older runs finish first.
     pub head_start: Duration,
     /// Expiry time, if any.
     pub expire_at: Option<Timestamp>,
@@ -297,7 +297,7 @@ impl NewMessage {
         }
     }
 
-    /// Returns `true` for a step with a safe method, which does not count against its lane's limit on writes (LAN-9).
+    /// Returns `true` for a step with a safe method, which does not count against its lane's limit on writes.
     pub fn is_read(&self) -> bool {
         self.step.as_ref().is_some_and(|call| call.method.is_safe())
     }

@@ -210,7 +210,7 @@ impl ConnectionName {
 }
 
 impl TenantName {
-    /// Returns the owner of the notifications about this tenant, such as `_acme` (NTF-3).
+    /// Returns the owner of the notifications about this tenant, such as `_acme`.
     ///
     /// Notifications tell the operator's application about changes to runs and connections. They are queued under this
     /// pseudo-tenant, so that the tenant cannot see or pause them, and its quota and state do not affect them.
@@ -240,7 +240,7 @@ impl From<&SignalName> for RouteName {
 
 impl SecretName {
     /// The start of the names of the secrets of *registered routes*. A flow subscribes such a route to a provider's
-    /// webhooks, and the host stores the secret of that subscription for the tenant (APP-23).
+    /// webhooks, and the host stores the secret of that subscription for the tenant.
     pub const REGISTERED_PREFIX: &str = "registered-";
 
     /// Returns `true` for the name of a registered route's secret, which only the host writes.

@@ -76,7 +76,7 @@ pub struct Manifest {
     pub forward: Option<Forward>,
 }
 
-/// The flows and signals that a pack offers to applications and tenants (ACC-15).
+/// The flows and signals that a pack offers to applications and tenants.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApiAccess {
     /// Those of the pack's `flows` that they may start.
@@ -447,7 +447,7 @@ impl Route {
         rules.into_iter().filter_map(|(key, rule)| Some((key, rule?)))
     }
 
-    /// Returns `true` if a request could name another account and keep its signature (APP-21).
+    /// Returns `true` if a request could name another account and keep its signature.
     ///
     /// The account selects the tenant, so whoever has seen one signed request could then send it to another tenant. For
     /// such routes, intake remembers which account has used each signature.

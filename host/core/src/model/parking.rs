@@ -1,4 +1,4 @@
-//! The bounds on parked events (APP-18).
+//! The bounds on parked events.
 //!
 //! An app has one webhook URL for all tenants, and each event on it names an account at the provider. If no tenant can
 //! take an event yet, for example because nobody has connected that account, the event is *parked*: it is stored until

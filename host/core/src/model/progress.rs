@@ -1,4 +1,4 @@
-//! The progress that a flow reports to the application (RPT-1).
+//! The progress that a flow reports to the application.
 //!
 //! It is stored outside the journal, in a column of the statements that commit a run, so no digest or journal replay
 //! depends on it, and it needs no statement or fence of its own.

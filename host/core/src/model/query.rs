@@ -1,4 +1,4 @@
-//! The query string of a webhook, from its receipt to the request that forwards it to a destination (FWD-4).
+//! The query string of a webhook, from its receipt to the request that forwards it to a destination.
 //!
 //! It travels as the header [`QUERY_HEADER`], first of the stored webhook (the Event) and then of each forwarded
 //! message. Whatever stores, shows, copies or counts headers therefore handles it too, and a request without a query

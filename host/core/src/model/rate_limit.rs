@@ -1,7 +1,7 @@
 //! Rate limits, and the leaky buckets that enforce them.
 //!
-//! A limit of `N` requests per period holds for every interval of that length, because that is how a provider may count
-//! (CRD-6). A bucket allows its burst at once and then drains, so it drains only the rest of `N` in a period. It takes
+//! A limit of `N` requests per period holds for every interval of that length, because that is how a provider may
+//! count. A bucket allows its burst at once and then drains, so it drains only the rest of `N` in a period. It takes
 //! a little longer than the period for that, because a host may use a grant for a short [time](RateLimit::grant_ttl).
 //!
 //! The buckets are in the database. To avoid a write for each request, a host reserves a *block* of requests and spends

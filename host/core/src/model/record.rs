@@ -1,11 +1,11 @@
-//! Records: the key-value store of a pack, for a tenant or one of its connections (REC-1). The *state* of a source is
+//! Records: the key-value store of a pack, for a tenant or one of its connections. The *state* of a source is
 //! stored in the same way. It is the document that a pack keeps for one object that events are about, such as an order.
 //!
 //! A flow reads and writes records through steps, whose body is a [`RecordCall`]. The store and the test host fetch the
 //! rows, and use the functions here to decide on the changes and the response.
 //!
 //! A *round* lets a flow delete what a provider no longer has. The flow begins a round, writes every record that still
-//! exists, and then deletes those that have not been written since the round began (REC-3). A flow begins a round
+//! exists, and then deletes those that have not been written since the round began. A flow begins a round
 //! explicitly, because one can span successors and children. It is a counter under the lock on the records, and so
 //! depends on no clock.
 
@@ -118,7 +118,7 @@ pub enum RecordCall {
     List(RecordRange),
     /// Makes all of these changes, or none.
     Write(Vec<RecordWrite>),
-    /// Begins a round (REC-3).
+    /// Begins a round.
     BeginRound,
     /// Deletes records of a page.
     Delete {

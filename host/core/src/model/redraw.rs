@@ -1,4 +1,4 @@
-//! Decides which random values an operator's replay of a run draws anew (RND-2).
+//! Decides which random values an operator's replay of a run draws anew.
 //!
 //! In a *replay*, an operator executes a run again, usually after a failure. It inherits the original run's journal,
 //! and sends again the writes that an API had rejected with a 4xx status.

@@ -1,4 +1,4 @@
-//! Tells the work that a database contained after a rewind from the work that has been added since (REW-10).
+//! Tells the work that a database contained after a rewind from the work that has been added since.
 //!
 //! The commits that a rewind has lost may have carried out or cancelled whatever is unfinished in the restored data, so
 //! hosts hold it until an operator releases it. Marking each row would take a transaction of any size. The record of

@@ -15,7 +15,7 @@ pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Minimum Event retention in days. Stored Events are needed to detect duplicates.
 pub const EVENTS_DAYS_MIN: u32 = 7;
 
-/// How long after a signal's arrival a run may begin and still receive it (SIG-2). A signal is stored as an Event, so
+/// How long after a signal's arrival a run may begin and still receive it. A signal is stored as an Event, so
 /// this must not exceed the shortest retention of Events.
 pub const SIGNAL_LIFETIME: Duration = DAY.saturating_mul(EVENTS_DAYS_MIN);
 

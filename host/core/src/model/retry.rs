@@ -1,7 +1,7 @@
 //! Capped exponential backoff. Jitter is derived from a hash, so the same history always yields the same delays.
 //!
 //! During an outage, a delay stops doubling at a tenth of the sum of the earlier delays, so that work resumes soon
-//! after the outage ends (LAN-5). That sum is computed from the number of failures, and is not read from a clock. It
+//! after the outage ends. That sum is computed from the number of failures, and is not read from a clock. It
 //! therefore includes no clock jump, and no time in which delivery was paused or the host was stopped.
 //!
 //! A backoff that only doubled could wait for as long again as the outage has lasted. Refunded attempts are unlimited
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-/// Length of an outage that default settings survive: a long weekend (LAN-5).
+/// Length of an outage that default settings survive: a long weekend.
 pub const OUTAGE_HORIZON: Duration = Duration::from_secs(72 * 3_600);
 
 /// Longest wait early in an outage. It leaves time to send the request within ten seconds.

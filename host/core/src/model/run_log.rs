@@ -1,4 +1,4 @@
-//! The log lines that are stored with a run (RUN-4).
+//! The log lines that are stored with a run.
 //!
 //! Lines are grouped by segment. A [journal replay](super::journal) or a retry can execute the same segment again, so
 //! storing a segment replaces its earlier lines.

@@ -1,4 +1,4 @@
-//! Decides whether an operation is a stored step although their digests differ (STP-18).
+//! Decides whether an operation is a stored step although their digests differ.
 //!
 //! A [journal replay](super::journal) recognizes an operation by the digest that is stored with its step. It calls this
 //! module if that fails, which can happen when a run has moved to a new version of its pack.

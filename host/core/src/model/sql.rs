@@ -1,4 +1,4 @@
-//! The settings of SQL destinations, and the statements that packs define and their flows call by name (DST-1).
+//! The settings of SQL destinations, and the statements that packs define and their flows call by name.
 //!
 //! A SQL destination is one of the operator's own databases. If the connection breaks during a commit, the host may
 //! retry a write that has been applied. The write's transaction can therefore also insert a *receipt*: a row with its

@@ -1,4 +1,4 @@
-//! The SQL statements of a generation, and which of them may run (DST-1).
+//! The SQL statements of a generation, and which of them may run.
 //!
 //! A pack defines statements in its manifest, and its flows call them by name on the operator's databases.
 //!

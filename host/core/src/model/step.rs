@@ -60,7 +60,7 @@ pub enum Operation {
         is_sync: bool,
     },
     /// A timer in the flow's code, such as a timeout, that has fired after running for this long. Unlike a sleep, it
-    /// becomes a step only then, so a timer that never fires costs no write (SLP-2).
+    /// becomes a step only then, so a timer that never fires costs no write.
     Timer(Duration),
 }
 
@@ -87,7 +87,7 @@ pub enum Relation {
     /// The step ends with the child's result.
     Awaited,
     /// The step is the run's last, and the child takes the run's place with an empty journal. This lets a flow go on
-    /// without end, although a journal is bounded (CHD-4).
+    /// without end, although a journal is bounded.
     Successor,
 }
 
@@ -220,7 +220,7 @@ impl Operation {
     }
 
     /// Returns `true` if carrying the operation out twice can differ from doing so once. An operator's replay never
-    /// silently repeats such an operation (RPL-6).
+    /// silently repeats such an operation.
     ///
     /// A wait counts because a second one would need a second signal, and a callback because nobody would know its
     /// second URL.
@@ -344,7 +344,7 @@ pub struct RequestOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registers: Option<Box<Registration>>,
     /// Set in a [`StepCall`] if its SQL destination kept receipts for this long when the step was stored. The write is
-    /// then never sent without one (DST-3).
+    /// then never sent without one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipts: Option<Duration>,
     /// Set with [`Self::receipts`] if an operator's replay sends the write again because it has had no response. It may
@@ -382,7 +382,7 @@ pub struct RequestConnection {
     pub sql: Option<ConnectionId>,
 }
 
-/// What a sync executes a statement for (APP-31).
+/// What a sync executes a statement for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SyncPurpose {
@@ -398,19 +398,19 @@ pub const ROUTE_SECRET_PLACEHOLDER: &str = "FOREBAY_ROUTE_SECRET";
 /// How a request that subscribes a route to a provider's webhooks gives the route its verification secret.
 ///
 /// The host either puts a secret into the request, or takes the provider's out of the response before it is recorded.
-/// The guest never sees it (APP-23).
+/// The guest never sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
     /// Name of the tenant's secret that verifies the route.
     pub secret: SecretName,
     /// Where the response has the secret that the provider has chosen. Without it, the host chooses one.
     pub pointer: Option<String>,
-    /// Whether the provider sends a handshake to the route before it responds (ADM-12).
+    /// Whether the provider sends a handshake to the route before it responds.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expects_handshake: bool,
 }
 
-/// The limits that a pack puts on the retries of a request (STP-5). Those of the destination apply too.
+/// The limits that a pack puts on the retries of a request. Those of the destination apply too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Retries {
@@ -571,7 +571,7 @@ impl StepError {
     /// Returns the error of a step whose run began under an account that has been replaced.
     ///
     /// A tenant can connect another account at a provider, such as a different Slack workspace. Runs that began before
-    /// that must not act on the new one (APP-24).
+    /// that must not act on the new one.
     pub fn account_changed() -> Self {
         Self { kind: StepErrorKind::AccountChanged, message: super::connection::AccountError::Changed.to_string() }
     }

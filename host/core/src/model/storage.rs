@@ -1,8 +1,8 @@
-//! What a tenant stores, its quota, and what happens as it uses more of it (QUO-1 to QUO-4).
+//! What a tenant stores, its quota, and what happens as it uses more of it.
 //!
 //! Reaching the quota stops new input, but not the work that was accepted before. That work can store more, so two
 //! higher levels stop what could otherwise grow without end. No level deletes anything. Only the journals of
-//! successful runs give way, well before the quota is reached (QUO-6).
+//! successful runs give way, well before the quota is reached.
 //!
 //! Failing accepted work would drop what was acknowledged, and stopping it at the quota would strand every backlog that
 //! has reached it. Bytes count before compression and without indexes, so that a tenant can predict the number, and it
@@ -18,7 +18,7 @@ use crate::named_enum;
 /// Maximum [`Usage::backlog`] of a tenant that has no quota of rows.
 pub const BACKLOG_MAX: u64 = 10_000_000;
 
-/// Maximum number of unfinished notifications about a tenant that was created at runtime (NTF-4). They are the host's
+/// Maximum number of unfinished notifications about a tenant that was created at runtime. They are the host's
 /// messages to the operator's application, and count against no quota, so they need a bound of their own.
 pub const NOTIFICATION_BACKLOG_MAX: u64 = 10_000;
 
@@ -163,7 +163,7 @@ impl StorageQuota {
     }
 
     /// Like [`Self::admits`], for a message that an application sends through the API. A quota of rows bounds the
-    /// backlog of these messages, and `BACKLOG_MAX` does so for a tenant that has none (SND-3).
+    /// backlog of these messages, and `BACKLOG_MAX` does so for a tenant that has none.
     pub fn admits_send(self, usage: Usage) -> bool {
         self.admits(usage) && (self.rows.is_some() || usage.backlog < BACKLOG_MAX.cast_signed())
     }

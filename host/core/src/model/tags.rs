@@ -1,4 +1,4 @@
-//! The tags by which a run can be found and erased (TAG-1).
+//! The tags by which a run can be found and erased.
 //!
 //! A flow tags its run with strings such as a customer's ID. An operator can then list the runs with a tag, or erase
 //! their personal data.

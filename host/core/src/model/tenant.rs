@@ -61,7 +61,7 @@ impl Tenant {
     }
 }
 
-/// The state of the hold on the work that a rewind has brought back (REW-10).
+/// The state of the hold on the work that a rewind has brought back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RestoredHold {
     /// No rewind has been recorded.
@@ -137,19 +137,19 @@ impl TenantDirectory {
     ///
     /// A forward is a pack that copies each event to the operator's destinations. A tenant chooses its own verification
     /// secret, so a forward would let it send anything there, under the operator's signature. That needs an explicit
-    /// grant: a tenant that was created at runtime must have the forward in its list of `packs` (FWD-3).
+    /// grant: a tenant that was created at runtime must have the forward in its list of `packs`.
     pub fn grants(&self, tenant: &TenantName, pack: &PackName, is_forward: bool) -> bool {
         let needs_grant = is_forward && !self.is_configured(tenant);
         self.get(tenant).is_some_and(|tenant| tenant.uses(pack) && (!needs_grant || tenant.packs.is_some()))
     }
 
     /// Returns `true` if the messages to `destination` must wait, because they are the timers of a pack that the tenant
-    /// no longer uses (ACC-10).
+    /// no longer uses.
     pub fn postpones_timers(&self, tenant: &TenantName, destination: &DestinationName) -> bool {
         destination.pack().is_some_and(|pack| self.get(tenant).is_some_and(|tenant| !tenant.uses(&pack)))
     }
 
-    /// Returns `true` if an operator holds the work of all tenants, including those that do not exist yet (REW-8).
+    /// Returns `true` if an operator holds the work of all tenants, including those that do not exist yet.
     pub fn is_on_hold(&self) -> bool {
         self.0.read().is_on_hold
     }
@@ -220,7 +220,7 @@ impl TenantDirectory {
     }
 
     /// Returns `true` if the tenant is so far over its quota that its runs of this origin, and their unsent requests,
-    /// must wait (QUO-4).
+    /// must wait.
     pub fn quota_postpones_runs(&self, tenant: &TenantName, origin: RunOrigin) -> bool {
         let level = self.level(tenant);
         match origin {

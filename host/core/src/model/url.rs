@@ -345,7 +345,7 @@ pub fn is_absolute(path_or_url: &str) -> bool {
 ///
 /// This is the inverse of [`join`], for a URL that a guest may have taken from a response, such as the link to a next
 /// page. A parameter that repeats one of the base exactly is left out, because `join` adds it again. So is one that the
-/// host has masked in that response, to hide it from the guest (CRD-9).
+/// host has masked in that response, to hide it from the guest.
 ///
 /// An API behind a proxy often writes `http://` in such links. They count as below an HTTPS base, whose scheme and port
 /// `join` restores.
@@ -401,7 +401,7 @@ fn split_query(path_and_query: &str) -> (&str, &str) {
     path_and_query.split_once('?').unwrap_or((path_and_query, ""))
 }
 
-/// Parameters that a query must not set, however its receiver parses names (CRD-3, FWD-4).
+/// Parameters that a query must not set, however its receiver parses names.
 pub(super) struct ReservedNames(Vec<FoldedName>);
 
 impl ReservedNames {

@@ -1,4 +1,4 @@
-//! Decides which destination an absolute URL of a flow belongs to (URL-1).
+//! Decides which destination an absolute URL of a flow belongs to.
 //!
 //! A flow can request a full URL instead of naming a destination. A base URL is *above* a URL if both have the same
 //! origin, and its path is a prefix of the other's.

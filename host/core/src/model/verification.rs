@@ -37,7 +37,7 @@ pub enum Verification {
         /// Secret that holds the accepted keys.
         secret: SecretName,
     },
-    /// `Authorization` carries a JSON Web Token (RFC 7519), in which an issuer names the sender (ADM-11).
+    /// `Authorization` carries a JSON Web Token (RFC 7519), in which an issuer names the sender.
     Jwt {
         /// What the token must say, and who must have signed it.
         scheme: JwtScheme,
@@ -65,7 +65,7 @@ impl Verification {
     }
 
     /// Returns `true` if the signature covers a one-time token instead of the body. Intake then accepts each signature
-    /// with only one body (ADM-10).
+    /// with only one body.
     pub fn is_single_use(&self) -> bool {
         matches!(self, Verification::Signature { scheme, .. } if !scheme.signed.iter().any(SignedPart::covers_body))
     }

@@ -36,7 +36,7 @@ use super::time::Timestamp;
 use crate::named_enum;
 
 /// If the host has died during this many consecutive executions of a run, the run is suspected of causing that. Only
-/// one suspect executes at a time, so that the next crash does not count against an innocent one (CLM-14).
+/// one suspect executes at a time, so that the next crash does not count against an innocent one.
 pub const SUSPECT_CRASHES: u32 = 2;
 
 /// After this many such executions, the run fails without being executed again.
@@ -148,7 +148,7 @@ pub struct ClaimedWorkItem {
     /// keeps this one, so that it draws the same values in every attempt.
     pub seed_key: u32,
     /// Which accounts the tenant had connected at providers when the run began. If one has been replaced since, the run
-    /// must not act on the new one (APP-24).
+    /// must not act on the new one.
     pub accounts: AccountStamp,
     /// Whether this claim took over an expired lease.
     pub reclaimed: bool,
@@ -232,7 +232,7 @@ fn requested_delay(failure: &Failure, retry: &RetryPolicy) -> Option<Duration> {
     }
 }
 
-/// What the ticks that overlap an execution have written, or why that cannot be told yet (HLD-5).
+/// What the ticks that overlap an execution have written, or why that cannot be told yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OverlappingWrites {
     /// The writes that have taken effect or may do so, each given by its execution, its number and the size of its

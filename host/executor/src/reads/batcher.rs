@@ -67,9 +67,9 @@ pub(crate) struct EventReads {
     pub(crate) generation: GenerationNumber,
     pub(crate) tenant: TenantName,
     /// Set if the run is that of a flow for connecting the tenant to a provider, or for disconnecting it. Only such
-    /// runs may use new tokens that are not confirmed yet, so they share no call with other runs (APP-11).
+    /// runs may use new tokens that are not confirmed yet, so they share no call with other runs.
     pub(crate) connection_run: Option<WorkItemId>,
-    /// Only runs with the same stamp share a call, so that each reads from its own connection (APP-24).
+    /// Only runs with the same stamp share a call, so that each reads from its own connection.
     pub(crate) accounts: AccountStamp,
     pub(crate) received_at: Timestamp,
     pub(crate) settings: Option<Arc<Settings>>,

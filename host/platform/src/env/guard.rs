@@ -1,4 +1,4 @@
-//! Shares the host's detector of clock jumps, [`ClockJumps`], among threads, and logs what it finds (TL-14).
+//! Shares the host's detector of clock jumps, [`ClockJumps`], among threads, and logs what it finds.
 //!
 //! [`Env::now`](super::Env::now) passes every reading of the host's clock through here, and the store does the same for
 //! the database's clock.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use forebay_core::clock::{ClockJumps, ClockName, JumpEvent, JumpHistory, JumpReport, PendingJump, Reading, WallTime};
 use parking_lot::Mutex;
 
-/// Protects a host from jumps of its clocks (TL-14). Clones share state. The default believes every reading.
+/// Protects a host from jumps of its clocks. Clones share state. The default believes every reading.
 #[derive(Debug, Clone, Default)]
 pub struct ClockGuard(Option<Arc<Mutex<ClockJumps>>>);
 

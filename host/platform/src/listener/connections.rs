@@ -1,11 +1,11 @@
-//! A listener's limit on open connections, which is enforced by evicting old connections instead of rejecting new ones
-//! (ADM-8). The accept loop registers each connection here, and handlers tell its [`Connection`] when a request has
+//! A listener's limit on open connections, which is enforced by evicting old connections instead of rejecting new ones.
+//! The accept loop registers each connection here, and handlers tell its [`Connection`] when a request has
 //! been authenticated.
 //!
 //! Connections are ranked by age, which a client cannot improve by trickling bytes. Addresses play no part, because
 //! behind a proxy all clients share one. Connections that have carried an authenticated request are queued separately,
 //! by the age of their latest one, and the longer queue loses an entry. Neither kind can therefore push the other below
-//! half of the limit. Among authenticated connections, the tenant that has the most loses its oldest (SHR-5).
+//! half of the limit. Among authenticated connections, the tenant that has the most loses its oldest.
 //!
 //! A handler can also [transfer](Connection::transfer) a connection to a separate [`Quota`]. It then no longer counts
 //! against the listener's limit, and is never evicted. The admin listener does this once a request has a valid token,

@@ -1,9 +1,9 @@
 //! The HTTP/1.1 accept loop of the intake and admin listeners, with timeouts and graceful shutdown.
 //!
 //! Invariants:
-//! - A new connection is always served. At the limit, an old one is evicted (ADM-8).
+//! - A new connection is always served. At the limit, an old one is evicted.
 //! - On eviction, a request that is being handled gets its normal response, and any other client is sent a prepared
-//!   response, the *eviction notice* (ADM-2). Eviction never waits for the peer.
+//!   response, the *eviction notice*. Eviction never waits for the peer.
 //! - Every wait on a peer has a timeout: slow headers, idle connections and unread responses. Handlers limit the time
 //!   that they take themselves, including the time for reading a body.
 

@@ -1,9 +1,9 @@
 //! A TCP listener with optional TLS.
 //!
 //! The handshake is part of a stream's first read. To the HTTP server, a client that stalls in it looks like one that
-//! has not sent its headers yet, so the same timeouts, connection limits and eviction apply (ACC-6).
+//! has not sent its headers yet, so the same timeouts, connection limits and eviction apply.
 //!
-//! A stream also has a write deadline, so that a client cannot keep a response in memory by not reading it (ACC-8). The
+//! A stream also has a write deadline, so that a client cannot keep a response in memory by not reading it. The
 //! deadline starts when a write has to wait, is extended by the bytes written, and ends when the response is flushed.
 
 use std::io::{self, IoSlice};

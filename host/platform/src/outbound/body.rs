@@ -155,7 +155,7 @@ impl DecodedBody {
     }
 }
 
-/// Checks that hyper removes the whole transfer coding from the body of `response`, if it has one (HTP-3).
+/// Checks that hyper removes the whole transfer coding from the body of `response`, if it has one.
 ///
 /// hyper undoes only a final `chunked`. With any other final coding, it also ignores `content-length` and returns
 /// whatever arrives until the connection closes. No request of the host asks for another coding.

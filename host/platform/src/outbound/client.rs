@@ -182,7 +182,7 @@ fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
 /// Reads a body of at most `bytes_max` bytes. The declared length is used only to fail early.
 async fn read_body(mut body: DecodedBody, bytes_max: usize) -> Result<Bytes, CallFailure> {
     // Decoding Brotli or Zstandard needs a large window buffer. No memory is reserved for one, because these calls do
-    // not ask for compression (HTP-3).
+    // not ask for compression.
     if body.window_bytes() > 0 {
         return Err(CallFailure::Interrupted("the response is in `br` or `zstd`, which was not requested".to_owned()));
     }

@@ -79,7 +79,7 @@ pub const HTTP2_HINT: &str = "if the server speaks only HTTP/2, an operator must
 
 /// Failure to establish a connection. No part of the request was sent.
 ///
-/// The message is stored where tenants can read it, so it names no address (ACC-11).
+/// The message is stored where tenants can read it, so it names no address.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The guard denied the address.
@@ -154,7 +154,7 @@ pub fn describe_refused_certificate(error: &(dyn StdError + 'static)) -> Option<
 }
 
 /// Explains `error` if the server has answered, but with no head that the host can read. It has then probably carried
-/// out the request, which a connection that merely closes does not show (HTP-5).
+/// out the request, which a connection that merely closes does not show.
 pub fn describe_unreadable_head(error: &(dyn StdError + 'static)) -> Option<String> {
     let cause = root_cause(error).to_string();
     let kib_max = HEAD_BYTES_MAX / 1024;

@@ -1,4 +1,4 @@
-//! Bounds the memory and CPU time that a server can cost the host through one outbound HTTP connection (HTP-12).
+//! Bounds the memory and CPU time that a server can cost the host through one outbound HTTP connection.
 //!
 //! Limits on a body do not see what surrounds it: interim responses, padding, the framing of tiny chunks, or HTTP/2's
 //! control frames. Instead of a limit for each, a connection has *credit*. Whatever it reads costs credit, and only

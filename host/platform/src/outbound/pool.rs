@@ -1,7 +1,7 @@
 //! The keep-alive connections of outbound HTTP, pooled per host, port, client certificate and protocol. In this module,
 //! *host* means the remote server.
 //!
-//! A connection carries one request at a time, also with HTTP/2 (HTP-11). Concurrent streams would share its failures,
+//! A connection carries one request at a time, also with HTTP/2. Concurrent streams would share its failures,
 //! its flow-control windows and the server's limit on their number, so one request could break or delay the others.
 //! hyper's client always multiplexes, so each request that allows HTTP/2 borrows an *exclusive* client, which has one
 //! connection. HTTP/1.1 requests use one *shared* client per host. An exclusive connection is also *paced*: its socket
@@ -14,7 +14,7 @@
 //! - Periodically, because a busy connection never becomes idle and would hide a DNS change forever.
 //! - After a request gets no response. A restart or an expired NAT entry breaks all idle connections at once, and each
 //!   of them would otherwise fail another request.
-//! - When the pool has too many connections. The tenant with the most loses its least recently used host (SHR-5).
+//! - When the pool has too many connections. The tenant with the most loses its least recently used host.
 
 use std::collections::HashMap;
 use std::error::Error as StdError;

@@ -1,4 +1,4 @@
-//! DNS lookups for outbound HTTP, on a bounded set of dedicated threads that tenants share fairly (SHR-7).
+//! DNS lookups for outbound HTTP, on a bounded set of dedicated threads that tenants share fairly.
 //!
 //! The system resolver blocks its thread and cannot be cancelled, and whoever controls a name decides for how long.
 //!

@@ -55,7 +55,7 @@ impl Blobs {
             env::sleep(ORPHAN_SEARCH_DELAY).await;
             loop {
                 // A hold stops all work after such a loss, until an operator has checked the database. Nothing is
-                // deleted meanwhile (REW-8).
+                // deleted meanwhile.
                 if !self.store.tenants().directory().is_on_hold() {
                     let _ = self.delete_orphans().await;
                 }

@@ -1,4 +1,4 @@
-//! Copies the blobs of a data directory to an object store, when a deployment moves to a database server (MOV-1).
+//! Copies the blobs of a data directory to an object store, when a deployment moves to a database server.
 //!
 //! A single host keeps its blobs in its data directory by default, but the hosts that share a database server all need
 //! to reach them.
@@ -33,7 +33,7 @@ pub enum ImportError {
 }
 
 /// Copies the blobs that the object store at `location` lacks from the data directory `data`, whose store then
-/// gives up the location (BLB-9). Without a `location`, the blobs stay in `data`.
+/// gives up the location. Without a `location`, the blobs stay in `data`.
 ///
 /// Returns the number of blobs that `stored` lists but that are complete in neither place. Blobs that have already
 /// arrived are skipped, so an interrupted import can be repeated.

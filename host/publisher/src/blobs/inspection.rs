@@ -1,4 +1,4 @@
-//! Checks that a location is the one that the other hosts use, and that it holds the store's blobs (BLB-8).
+//! Checks that a location is the one that the other hosts use, and that it holds the store's blobs.
 //!
 //! The *location* is the directory or bucket that holds the blobs. The *catalog* is what the database expects there:
 //! the live hosts, and a sample of the blobs.

@@ -1,9 +1,9 @@
-//! Counts the operations on the object store, and postpones requests while it is overloaded (WRK-3).
+//! Counts the operations on the object store, and postpones requests while it is overloaded.
 //!
 //! Whether a response becomes a blob is known only when it arrives. The decision therefore goes by current *transfers*,
 //! which are attempts that read or write a blob. They are counted per endpoint. While the object store is busy, an
 //! endpoint that has its share of them sends nothing more. Its requests stay queued instead of waiting in the middle of
-//! an attempt, and other endpoints go on (LAN-2).
+//! an attempt, and other endpoints go on.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Decides whether this database owns the location, which it must before it deletes any object there (BLB-9).
+//! Decides whether this database owns the location, which it must before it deletes any object there.
 //!
 //! A copy of a database has the original's ID and rows, so nothing in it tells the two apart. The object `owner` names
 //! the *places* of the database that owns the location, and the time at which one of its hosts last renewed that. A
@@ -12,7 +12,7 @@
 //! shorten that by deleting `owner`, as a move to a server does.
 //!
 //! A location within a SQLite store's data directory is copied with it, so the copy takes over at once. Its `owner`
-//! still shows that it is a copy, whose work must be held (REW-11).
+//! still shows that it is a copy, whose work must be held.
 //!
 //! The wait for a takeover starts again with each renewal. A copy thus never takes over from an original that is in
 //! use, whereas a database that has replaced the original does so unaided. Until then its discarded rows stay, so that
@@ -177,7 +177,7 @@ impl Blobs {
         };
         // An `owner` without places is what a power failure can leave.
         let was_copied = !is_here && owner.as_ref().is_some_and(|owner| !owner.places.is_empty());
-        // The original may send what is pending here too. Only a starting host concludes that (REW-11).
+        // The original may send what is pending here too. Only a starting host concludes that.
         if (standing == Standing::Copy || was_copied) && renewed_at.lock().is_none() {
             self.store.rewinds().record_copy(place.clone()).await?;
         }

@@ -1,4 +1,4 @@
-//! The *spool*: a local directory into which the responses to writes are received (BLB-6).
+//! The *spool*: a local directory into which the responses to writes are received.
 //!
 //! Such a response cannot be requested again, so it must not be lost if the object store fails halfway through it. The
 //! writer copies the complete file to the object store, or else to the database. Only then does the blob count as
@@ -81,7 +81,7 @@ impl Blobs {
             if rows.iter().any(BlobRow::is_stored) {
                 self.copy(blob, &mut NewObject::new(self, &Backend::Database, blob.id)).await?;
             }
-            // During a hold, the row may only be missing because the wrong backup has been restored (REW-8).
+            // During a hold, the row may only be missing because the wrong backup has been restored.
             if !rows.is_empty() || !self.store.tenants().directory().is_on_hold() {
                 drop(self.spool.entry(blob.id));
             }
@@ -104,7 +104,7 @@ impl Blobs {
         result
     }
 
-    /// Copies a complete file of the spool to the database. On SQLite, that takes a share of the disk (BLB-4).
+    /// Copies a complete file of the spool to the database. On SQLite, that takes a share of the disk.
     pub(super) async fn keep_in_database(&self, tenant: &TenantName, blob: Blob) -> Result<(), Unavailable> {
         if !self.store.is_shared() {
             let usage = self.record(|| self.store.blobs().usage_of_parts()).await?;

@@ -12,7 +12,7 @@
 //! fails or has no room, the writer starts again without it, with what it has received so far.
 //!
 //! The writer confirms that its blob is still wanted after it has created the file or the upload, and before it writes to
-//! it. Whoever discards the blob later on finds something to delete, so nothing can be added after an erasure (BLB-5).
+//! it. Whoever discards the blob later on finds something to delete, so nothing can be added after an erasure.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
@@ -137,7 +137,7 @@ impl Blobs {
     }
 
     /// Makes an idempotent write to the database, and retries for as long as that is unavailable, so that an outage
-    /// does not lose the response (TL-16). The attempt's timeout does not run meanwhile.
+    /// does not lose the response. The attempt's timeout does not run meanwhile.
     pub(super) async fn record<T, F>(&self, write: impl Fn() -> F) -> Result<T, Unavailable>
     where
         F: Future<Output = Result<T, StoreError>>,
@@ -334,7 +334,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Checks that the blob stays within its tenant's share of the disk if it reaches `size` (BLB-4).
+    /// Checks that the blob stays within its tenant's share of the disk if it reaches `size`.
     ///
     /// A reservation counts against its own tenant, but promises no disk space. So this is repeated for every part.
     fn check_disk(&self, size: u64) -> Result<(), Unavailable> {

@@ -432,7 +432,7 @@ fn lane_limits(messages: Option<u32>, initial: u32, bytes: u64, host: InFlightMa
     LaneLimits { messages: initial.min(max), adaptive_max: Some(max), bytes }
 }
 
-/// Rejects the settings with which a tenant could affect others (TEN-3), and fits the defaults to the host's limits.
+/// Rejects the settings with which a tenant could affect others, and fits the defaults to the host's limits.
 fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlightMax, report: &mut Report) {
     for key in ["allow_shared_credential", "total_rate_limit", "ordering", "ordering_domains", "partitions", "http2"] {
         if !document[key].is_null() {
@@ -564,7 +564,7 @@ fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), In
         return Err(InvalidHeader::TooLong);
     }
     let name: HeaderName = name.parse().map_err(|_| InvalidHeader::Name)?;
-    // Some servers treat all punctuation in a header name alike, so the rules compare names in that form (ACC-12).
+    // Some servers treat all punctuation in a header name alike, so the rules compare names in that form.
     let folded = fold_header(name.as_str());
     if matches!(&*folded, "authorization" | "cookie") {
         return Err(InvalidHeader::Sensitive);

@@ -1,4 +1,4 @@
-//! Limits how much of a Destination Lane the requests to one outside origin may occupy (HTP-10).
+//! Limits how much of a Destination Lane the requests to one outside origin may occupy.
 //!
 //! A Destination Lane allows a limited number of requests in flight. An *origin* is the scheme, host and port of a URL.
 //!

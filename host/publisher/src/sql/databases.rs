@@ -1,4 +1,4 @@
-//! Tries the SQL statements that packs declare on their databases (DST-8). This happens at an *activation*, when a
+//! Tries the SQL statements that packs declare on their databases. This happens at an *activation*, when a
 //! version of a pack is chosen to handle new events, and when an operator sets a destination.
 //!
 //! Only a rejection counts against a statement. A database that is missing, down or slow gives a note, because an outage

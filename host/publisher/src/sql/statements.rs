@@ -1,4 +1,4 @@
-//! Finds the statement that a call names, in the generation that its run is on (DST-1, DST-8).
+//! Finds the statement that a call names, in the generation that its run is on.
 //!
 //! A generation's manifest declares named SQL statements. A statement runs with the destination's login, so an admin
 //! must *approve* its text, unless the destination trusts the whole pack.
@@ -100,7 +100,7 @@ impl StatementCache {
         select(statements)
     }
 
-    /// Returns those of `names` that the statement's destination may have had, or have in a later generation (DST-9).
+    /// Returns those of `names` that the statement's destination may have had, or have in a later generation.
     ///
     /// Nothing records that a destination has been renamed. But a name on which the same generation, or another active
     /// pack, uses the statement's scope is a destination in its own right, which applies each business key too. The

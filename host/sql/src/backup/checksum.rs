@@ -1,4 +1,4 @@
-//! The checksums of a backup, which are in pages after the end of its database (BAK-3).
+//! The checksums of a backup, which are in pages after the end of its database.
 //!
 //! SQLite takes the number of pages from the file's header, and ignores any others. The backup therefore stays one
 //! plain SQLite file. If it is used as a store, those pages mean nothing, and SQLite overwrites them in time.

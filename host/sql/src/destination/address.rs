@@ -50,7 +50,7 @@ pub struct ServerAddress {
     password: String,
 }
 
-/// Failure to log in. The message is stored where tenants can read it, so only the source names the server (ACC-11).
+/// Failure to log in. The message is stored where tenants can read it, so only the source names the server.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The guard has denied an address.

@@ -1,7 +1,7 @@
 //! Converts the JSON value that a flow passes for a parameter of a SQL destination to the parameter's type, leniently.
 //!
 //! A value gets the meaning that it would have with the Node.js drivers node-postgres and mysql2, so that `"7"` is
-//! accepted for an integer. It is refused if the conversion would silently change it (DST-4). The strict counterpart is
+//! accepted for an integer. It is refused if the conversion would silently change it. The strict counterpart is
 //! [`convert`]. Only that applies to `:tenant`, the tenant's name, because leniency could make two tenants the same
 //! value. The parameters by which rows are deduplicated must pass both. An `Err` says what was expected instead, for
 //! the flow's error message.

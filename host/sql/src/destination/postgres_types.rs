@@ -70,7 +70,7 @@ impl Parameter {
     }
 
     /// Like [`Self::new`] for `:tenant`, the tenant's name. It must have the exact form of its type, because a lenient
-    /// conversion could make two tenants the same value (DST-7).
+    /// conversion could make two tenants the same value.
     pub(super) fn tenant(json: &str, kind: &Type) -> Result<Self, &'static str> {
         convert(json, value_type(kind).unwrap_or(ValueType::Text)).map(Self::from)
     }

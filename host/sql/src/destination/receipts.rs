@@ -1,4 +1,4 @@
-//! The receipts that make a write to a SQL destination apply only once (DST-2, DST-9, DST-10).
+//! The receipts that make a write to a SQL destination apply only once.
 //!
 //! A *receipt* is a row in the destination's own database, which commits together with the write and holds its result.
 //! A retry finds the receipt and returns that result. There is one for each call, and one for each value of a business

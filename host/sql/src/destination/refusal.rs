@@ -1,4 +1,4 @@
-//! Explains why a SQL destination has refused the values of a flow's call, without quoting them (DST-12).
+//! Explains why a SQL destination has refused the values of a flow's call, without quoting them.
 //!
 //! The flow gets a [`Refusal`] as a response with the status 409 or 422. A server's message can quote a value, which
 //! must not appear in a run's recorded failure. So the reason is put together from the SQLSTATE and the names of

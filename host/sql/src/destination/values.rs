@@ -2,7 +2,7 @@
 //!
 //! The body of a call is a JSON object, or an array with one object for each execution. Each becomes a [`Row`]. Its
 //! values stay JSON text until the parameter's type is known, because a parser would round large numbers. [`convert`]
-//! accepts only the exact form of each type, and [`super::coercion`] adds the lenient forms (DST-4).
+//! accepts only the exact form of each type, and [`super::coercion`] adds the lenient forms.
 //!
 //! Values that serve as identities, namely `:tenant` and the business key, also have a canonical text, so that two
 //! spellings of one value cannot count as different. The host itself binds `:tenant` to the tenant's name, so that a
@@ -100,8 +100,7 @@ impl Row {
         names
     }
 
-    /// Refuses the tenant's name as a value of the type `kind`, unless it is the canonical spelling of that value
-    /// (DST-7).
+    /// Refuses the tenant's name as a value of the type `kind`, unless it is the canonical spelling of that value.
     ///
     /// Otherwise two tenants, such as `7` and `07`, would be the same value. Any other parameter passes.
     pub(super) fn check_tenant(&self, name: &str, kind: Option<ValueType>) -> Result<(), CallError> {

@@ -2,7 +2,7 @@
 //! password file. They are applied when a `postgres://` URL is parsed, so that a URL that works with `psql` means the
 //! same here.
 //!
-//! A parameter that protects the connection is either honoured or refused, wherever it is set. None is ignored (SQL-3).
+//! A parameter that protects the connection is either honoured or refused, wherever it is set. None is ignored.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;

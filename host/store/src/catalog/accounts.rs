@@ -1,4 +1,4 @@
-//! Stores each tenant's [`Accounts`], to which new runs and messages are bound (APP-24).
+//! Stores each tenant's [`Accounts`], to which new runs and messages are bound.
 //!
 //! They are one column of the tenant's row, so a query that needs them selects that along with its own, and they cost
 //! no statement. [`super::connections`] keeps them in step with the tenant's connections.

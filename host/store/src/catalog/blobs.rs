@@ -17,12 +17,12 @@
 //! next owner's.
 //!
 //! Invariants:
-//! - A row exists before its object does, and until the object is gone, so a crash leaks nothing (BLB-2).
+//! - A row exists before its object does, and until the object is gone, so a crash leaks nothing.
 //! - A blob counts towards its tenant's usage until it is discarded. While it is being written, it counts with the size
-//!   that its writer has reserved (BLB-4).
+//!   that its writer has reserved.
 //! - Only a stored blob is named in a journal. A writer whose blob was discarded cannot complete it.
 //! - A blob belongs to a *group*: a top-level run with its replays and all their descendants. It is kept until
-//!   retention has deleted that group, and every row in `references` that names the blob (BLB-5).
+//!   retention has deleted that group, and every row in `references` that names the blob.
 //!   [`Blobs::discard_unused`] finds that out afterwards, so deleting runs without blobs costs nothing extra.
 
 mod parts;
@@ -226,7 +226,7 @@ impl BlobRow {
         self.state == BlobState::Stored
     }
 
-    /// Returns the blob if it is stored, and runs of this tenant and pack may use it (BLB-3).
+    /// Returns the blob if it is stored, and runs of this tenant and pack may use it.
     pub fn usable_by(&self, tenant: &TenantName, pack: &PackName) -> Option<Blob> {
         let is_usable = self.state == BlobState::Stored && self.tenant == *tenant && self.pack == *pack;
         is_usable.then_some(Blob { id: self.id, size: self.bytes })
@@ -272,7 +272,7 @@ impl Blobs<'_> {
         Ok((server, self.store.query_optional::<Timestamp, _>(query!(RENEWAL)).await?.unwrap_or_default()))
     }
 
-    /// Records that this database has renewed its ownership of the object store's location (BLB-9).
+    /// Records that this database has renewed its ownership of the object store's location.
     ///
     /// # Errors
     ///

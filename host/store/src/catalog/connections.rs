@@ -1,4 +1,4 @@
-//! Stores the [`ConnectionEntry`] of each connection, as a resource whose name is the connection's ID (APP-24).
+//! Stores the [`ConnectionEntry`] of each connection, as a resource whose name is the connection's ID.
 //!
 //! A connection's grant is a credential, which the store cannot read. The caller that changes one therefore passes the
 //! [`Transition`]s with it, and they are applied here to the latest [`Roster`], under the lock on all resources.
@@ -124,7 +124,7 @@ impl SharedEntries {
         Ok(Self(entries?.into_iter().collect()))
     }
 
-    /// Returns `false` if work of `owner` may no longer use records, or change state and timers (APP-26).
+    /// Returns `false` if work of `owner` may no longer use records, or change state and timers.
     pub(crate) fn may_continue(&self, tenant: &TenantName, owner: &Owner) -> bool {
         self.get(tenant, &owner.connection).is_none_or(|entry| entry.check(owner).is_ok())
     }

@@ -106,7 +106,7 @@ pub enum ResourceOp {
         unique_key: String,
     },
     /// Like `Set` or `SetUnique`, for the credential that has the grant of a connection. The tenant's connections to
-    /// its app change with it, so that work never uses the grant of another account than its own (APP-24).
+    /// its app change with it, so that work never uses the grant of another account than its own.
     SetConnection {
         /// Contents, as JSON.
         document: String,

@@ -1,4 +1,4 @@
-//! Lets the services of a host stop polling while the database does not change (WRK-4).
+//! Lets the services of a host stop polling while the database does not change.
 //!
 //! The store is *quiet* when no host has changed the database for a few seconds. Here a *writer* is one open store,
 //! usually that of one host, and a *beat* is the small commit with which it regularly records that it is alive.

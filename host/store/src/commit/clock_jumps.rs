@@ -1,4 +1,4 @@
-//! Accepts a jump of the store's wall clock, by moving the end of every running delay by as much (TL-15).
+//! Accepts a jump of the store's wall clock, by moving the end of every running delay by as much.
 //!
 //! When the wall clock jumps, the host goes on using the time from before, and the jump is *pending*. Once
 //! `core::clock` has approved the jump, it is *accepted* here: retries, sleeps and timeouts are shifted, so that they

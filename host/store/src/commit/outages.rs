@@ -1,4 +1,4 @@
-//! Remembers when the database last kept this host from renewing its leases (CLM-14).
+//! Remembers when the database last kept this host from renewing its leases.
 //!
 //! An expired lease normally means that its run has crashed a host, and `queue::crashes` counts that against the run.
 //! It asks here first, because an outage of the database makes leases expire too. The writer reports the writes.

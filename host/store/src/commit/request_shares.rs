@@ -1,4 +1,4 @@
-//! Limits on what tenants' API requests take of the read pool and the write queues (ACC-8).
+//! Limits on what tenants' API requests take of the read pool and the write queues.
 //!
 //! Running flows and incoming webhooks use the same connections and commits. Without a limit, searches would hold every
 //! connection, and batches of cancellations would fill every group. The tenant is attached to the task, so that the

@@ -1,4 +1,4 @@
-//! Rewinds: what a store does about a database that has gone back in time (REW-1 to REW-4).
+//! Rewinds: what a store does about a database that has gone back in time.
 //!
 //! `docs/design/rewinds.md` has the design. Each open store is a *writer* that numbers its commits, and its *witness*
 //! is the latest of those numbers. `forebay_sql::witness` stops the writes if the database lacks them. The store is
@@ -190,7 +190,7 @@ impl RewindLog<'_> {
         Ok(verdict == Verdict::Present)
     }
 
-    /// Records that the database is a copy, whose original may have gone on with its work (REW-11). That is a rewind
+    /// Records that the database is a copy, whose original may have gone on with its work. That is a rewind
     /// too: the copy lacks the original's later commits. It is recorded once for each `place`, which identifies where
     /// the copy is kept.
     ///

@@ -209,7 +209,7 @@ impl<'c> Transaction<'c> {
     }
 
     /// Returns the milliseconds to add to a request's time. Accepting a clock jump shifts the stored delays to the new
-    /// time, so a time that the caller read before the acceptance must be shifted too (TL-15).
+    /// time, so a time that the caller read before the acceptance must be shifted too.
     pub(crate) fn correction(&self, recent: Timestamp) -> i64 {
         LatestJump::correction(self.latest_jump, recent)
     }

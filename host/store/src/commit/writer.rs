@@ -306,7 +306,7 @@ impl Writer {
         }
     }
 
-    /// On SQLite, removes what has been deleted so far from the database's files (ERA-6). Returns `false` if a long read
+    /// On SQLite, removes what has been deleted so far from the database's files. Returns `false` if a long read
     /// still needs it.
     pub(crate) async fn overwrite_deleted(&self) -> Result<bool, StoreError> {
         match &self.truncator {

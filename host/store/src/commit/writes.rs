@@ -297,7 +297,7 @@ impl Leases<'_> {
     /// Waits until `tenant` may submit a large finish (the result of an execution), and returns the permit to keep
     /// meanwhile. A small one needs none.
     ///
-    /// Finishes precede webhooks in a commit, so a queue of large ones would hold up every tenant's intake (SHR-10).
+    /// Finishes precede webhooks in a commit, so a queue of large ones would hold up every tenant's intake.
     pub async fn share_for(self, tenant: &TenantName, finish: &Finish) -> Option<FairPermit> {
         let bytes = finish.body_bytes();
         if bytes < LARGE_FINISH_BYTES {

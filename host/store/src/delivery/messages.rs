@@ -62,7 +62,7 @@ pub enum Admission {
     Fenced,
     /// The lease has expired, but no other host has acquired the shard, so it may yet be renewed. Nothing changed.
     LeaseExpired,
-    /// The store's clock has been set back, and has not reached the due time (TL-3). The index went by the time from
+    /// The store's clock has been set back, and has not reached the due time. The index went by the time from
     /// before that jump, but a time that the sender has named must be reached by both. Nothing changed.
     NotDue,
 }
@@ -94,7 +94,7 @@ pub struct OutcomeRecord {
     /// The outcome passed to the flow, if the destination responded to a step.
     pub step_outcome: Option<StepOutcome>,
     /// A hash of the credential that the destination has rejected, if another one might have been accepted. Once the
-    /// credential is replaced, its hash differs, and the message is retried without waiting for its backoff (CRD-23).
+    /// credential is replaced, its hash differs, and the message is retried without waiting for its backoff.
     pub rejected_with: Option<u64>,
     /// The time at which the attempt ended, from which a retry's delay counts.
     pub ended_at: Timestamp,
@@ -123,7 +123,7 @@ pub struct Payload {
     pub step: Option<StepCall>,
     /// The WorkItem that emitted the message, if any.
     pub work_item_id: Option<WorkItemId>,
-    /// The connections of the message, or of the work that has caused it (APP-24).
+    /// The connections of the message, or of the work that has caused it.
     pub accounts: AccountStamp,
     /// Parent span of the request.
     pub trace: Option<TraceContext>,
@@ -290,8 +290,8 @@ impl Messages<'_> {
             .await
     }
 
-    /// Returns those of `ids` that are requests of runs which are postponed because their tenant is far over its quota
-    /// (QUO-4). Their responses would be stored too, so they wait with their runs.
+    /// Returns those of `ids` that are requests of runs which are postponed because their tenant is far over its quota.
+    /// Their responses would be stored too, so they wait with their runs.
     ///
     /// How far over depends on the run's origin. Runs that can cause others without end, such as those of timers, are
     /// postponed first.
@@ -471,7 +471,7 @@ pub(crate) fn feed_position(stored: i64) -> u64 {
     u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
 }
 
-/// The `eligible_at` of the [`MessageEntry`] of a restored message that awaits an operator's release (REW-10).
+/// The `eligible_at` of the [`MessageEntry`] of a restored message that awaits an operator's release.
 pub const AFTER_RELEASE: Timestamp = Timestamp::from_millis(forebay_sql::codes::HELD_FROM);
 
 from_row!(|row| MessageEntry {

@@ -7,7 +7,7 @@
 //! Ordering and in-flight limits are enforced only within a shard, which is why a lane stays in one by default. An
 //! operator can partition a busy destination instead, which spreads its unordered messages. Sending it from the run's
 //! own host lets the response reach the run while that is still in memory, so steps stay local unless the destination
-//! has a configured limit (STP-17).
+//! has a configured limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Direct attempts: requests of a flow that are sent at once, without being queued as messages. The step's row is their
-//! only record (STP-10).
+//! only record.
 //!
 //! A step is attempted directly if its Destination Lane has room. The commit that stores the step sets `step.shard`.
 //! That is its Publish Admission, and the response clears it again. If the attempt ends in any other way, the step

@@ -1,8 +1,8 @@
-//! Copies the steps that an operator's replay takes over from the run that it replays, so that it does not repeat them
-//! (STP-7). In this file, the *parent* is the replayed run and the *child* is the replay.
+//! Copies the steps that an operator's replay takes over from the run that it replays, so that it does not repeat them.
+//! In this file, the *parent* is the replayed run and the *child* is the replay.
 //!
 //! The transaction that creates a replay copies a short journal. A long one is copied in pages when it is first read, and
-//! `work_item.uncopied_step` records the progress. The replayed run is retained for as long as its replay (STP-13).
+//! `work_item.uncopied_step` records the progress. The replayed run is retained for as long as its replay.
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
@@ -68,7 +68,7 @@ pub(crate) struct Inheritance {
     /// What the flow's clock showed when the parent began. The replay must see the same time to make the same requests.
     pub(crate) began_at: Option<Timestamp>,
     /// Below this step number, an operator has allowed a changed write to count as the recorded one if it has the same
-    /// target (STP-18).
+    /// target.
     pub(crate) same_writes_below: u32,
 }
 

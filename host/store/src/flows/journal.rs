@@ -159,7 +159,7 @@ pub(crate) struct DirectAdmission {
     /// The shard lease under which this host sends the request.
     pub(crate) epoch: ShardEpoch,
     /// When the attempt begins. That is later than the start of the step if the run has waited for room in the
-    /// destination's queue. A flow's timeouts should measure only the API, so they run from here on (SLP-2).
+    /// destination's queue. A flow's timeouts should measure only the API, so they run from here on.
     pub(crate) at: Timestamp,
     pub(crate) message: NewMessage,
 }

@@ -1,4 +1,4 @@
-//! Stores and reads the lines that flows log (RUN-4). `run_log` has a row for each of a run's latest segments that has
+//! Stores and reads the lines that flows log. `run_log` has a row for each of a run's latest segments that has
 //! lines. `queue::finalize` writes them, and the admin API reads them.
 //!
 //! A segment is numbered by how many steps had completed before it. It can execute more than once, as after a retry, so

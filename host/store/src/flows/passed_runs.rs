@@ -1,4 +1,4 @@
-//! Finds the writes of the ticks that overlap another tick of their schedule (HLD-5).
+//! Finds the writes of the ticks that overlap another tick of their schedule.
 //!
 //! A tick *passes* a run that waits for a held step (see `watchdog::holds`). That run has left its ordering lane, so it
 //! is found by its `superseded_by`, which has the [`marker`] of its schedule in place of a WorkItem's ID. It overlaps

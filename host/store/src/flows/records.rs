@@ -1,4 +1,4 @@
-//! The records of packs: key-value data that flows keep per pack and [`StorageScope`] (REC-1, APP-26).
+//! The records of packs: key-value data that flows keep per pack and [`StorageScope`].
 //!
 //! *Shared* records are read and written by a flow's [`step`]s. Their changes are numbered in a [`feed`], in which a
 //! deleted record leaves a *tombstone*. The [`state`] of a source is a record that is loaded before its flow and stored
@@ -424,7 +424,7 @@ impl LockedRecords {
         let Record { value: document, version, updated_at, expire_at } = record;
         // When the store adopts a jump of the clock, it shifts the stored expiries by as much. One that was computed
         // just before that must be shifted here. Records expire by the hosts' clocks, so a jump of the database's alone
-        // does not count (TL-15).
+        // does not count.
         let has_host_jumped = tx.latest_jump.is_some_and(|latest| latest.jump.includes_host);
         let correction = if has_host_jumped { tx.correction(updated_at) } else { 0 };
         let expire_at = expire_at.map(|at| at.shifted(correction));

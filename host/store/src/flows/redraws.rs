@@ -1,5 +1,5 @@
-//! Works out which random values an operator's replay must draw anew (RND-2), and which keys its messages
-//! keep (RPL-9). The executor asks before it runs a replay.
+//! Works out which random values an operator's replay must draw anew, and which keys its messages
+//! keep. The executor asks before it runs a replay.
 //!
 //! A replay normally gets the same random values as the run that it replays, its *predecessor*, so that its requests
 //! match the journal. But an API may answer the idempotency key of a rejected write with the same error forever. The

@@ -2,7 +2,7 @@
 //!
 //! A request only records such work in [`Effects`](crate::commit::transaction::effects::Effects). It is carried out
 //! here, once per transaction and after the requests, so a signal can meet a wait of the same group, and a child its
-//! parent. A transaction without effects executes no statement here (STP-9).
+//! parent. A transaction without effects executes no statement here.
 //!
 //! A flow withdraws a wait that has lost a race, so that it consumes no signal. A wind-down ends the outstanding steps
 //! of a run that has ended or is cancelled, a page per transaction.

@@ -1,4 +1,4 @@
-//! The operator's view of steps (RUN-3). A run can have 100,000 of them, so every result is bounded.
+//! The operator's view of steps. A run can have 100,000 of them, so every result is bounded.
 //!
 //! This turns the rows of a run's journal into the types of the admin API. It adds the state of each step's message,
 //! its failed attempts and the child that it has started. `operations::query` uses it for run details and listings.

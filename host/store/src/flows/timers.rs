@@ -7,7 +7,7 @@
 //! is checked once that WorkItem is first in its source's ordering lane. All earlier flows of the source have then
 //! committed. Cancelling the action's message only avoids an unnecessary WorkItem.
 //!
-//! A timer is a descendant of the run that has set it, and is cancelled with that run (CAN-3). Its ancestry is in the
+//! A timer is a descendant of the run that has set it, and is cancelled with that run. Its ancestry is in the
 //! timer's row until it fires, and in the new run's row from then on. The lock on its message decides between the
 //! firing and a cancellation.
 //!

@@ -1,4 +1,4 @@
-//! Finishes the conversion of format 1, in which accounts passed through one slot for each app, to connections (COM-2).
+//! Finishes the conversion of format 1, in which accounts passed through one slot for each app, to connections.
 //!
 //! The migration lists the tenants concerned in `unconverted_tenant`. Each is converted in pages, and its row records
 //! how far that has come. A transaction holds the lock on all resources, so any number of hosts can take turns.

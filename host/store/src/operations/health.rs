@@ -79,7 +79,7 @@ impl HealthChecks<'_> {
         self.store.writer.health.has_failed_within(period)
     }
 
-    /// Reports each kind of operation that keeps failing, which [`crate::Store::probe`] may not reveal (RDY-7).
+    /// Reports each kind of operation that keeps failing, which [`crate::Store::probe`] may not reveal.
     pub fn failing_operations(self) -> Vec<Finding> {
         self.store.writer.health.failing()
     }

@@ -1,5 +1,5 @@
 //! Incidents: problems that have yet to be reported to the operator in an *operational event*, a message that the
-//! supervisor sends periodically (OBS-7).
+//! supervisor sends periodically.
 //!
 //! An incident is either a *failure*, such as a failed message, which is counted when it happens, or a *condition*,
 //! such as an open circuit breaker, which hosts raise while it lasts. There is one row per kind and subject, so a storm

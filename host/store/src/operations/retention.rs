@@ -85,7 +85,7 @@ row_struct! {
     }
 }
 
-/// A host's place among the live hosts, which divide the expired rows between them (RET-5).
+/// A host's place among the live hosts, which divide the expired rows between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostShare {
     /// Its position, from 0.

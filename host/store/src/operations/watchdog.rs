@@ -1,4 +1,4 @@
-//! The reads and corrections of the watchdog (OBS-9).
+//! The reads and corrections of the watchdog.
 //!
 //! This module has the view of the store as a whole. `runs` has that of the queue and the schedules, `messages` that of
 //! the shards, `stuck` reports the runs whose requests keep failing, and `holds` looks after the held steps. A host's
@@ -134,7 +134,7 @@ impl Watchdog<'_> {
     }
 
     /// Ends all leases, unless the store is shared. A host calls this when it starts: it has locked the data directory,
-    /// so their holder is gone (CLM-13).
+    /// so their holder is gone.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Limits how many WorkItems of a pack are processing at once across all hosts. This limit is the pack's *drain budget*
-//! (PRS-2), and `claiming` applies it to the claims that have one.
+//! Limits how many WorkItems of a pack are processing at once across all hosts. This limit is the pack's *drain
+//! budget*, and `claiming` applies it to the claims that have one.
 //!
 //! A lock on the pack's row of `claim_budget` serializes its claims. They also advance the row's version with a
 //! compare-and-swap, so the budget stays exact on an engine that loses a lock, or that shows the waiter an old

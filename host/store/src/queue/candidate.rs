@@ -223,7 +223,7 @@ row_struct! {
 }
 
 impl Candidate {
-    /// Returns the key of the claim order (CLM-3).
+    /// Returns the key of the claim order.
     pub(super) fn order(&self) -> (i64, Timestamp, Timestamp, WorkItemId) {
         (self.sort_key, self.run_after, self.created_at, self.id)
     }

@@ -45,7 +45,7 @@ pub struct ClaimRequest {
     pub only: Option<WorkItemId>,
     /// Maximum number of rows, capped at [`CLAIM_ROWS_MAX`].
     pub rows_max: u32,
-    /// Maximum number of the pack's processing rows across all hosts (PRS-2). Claims with a budget run one at a time.
+    /// Maximum number of the pack's processing rows across all hosts. Claims with a budget run one at a time.
     pub budget: Option<u32>,
     /// Whether to claim only rows with an expired lease. A scheduler that must not take on new work sets this, because
     /// taking over a lease adds no processing row.

@@ -43,7 +43,7 @@ impl Store {
     /// Returns `true` if both handles refer to the same open store.
     ///
     /// A program that embeds Forebay can supply its own service for claiming runs. `executor::compat` checks with this
-    /// that such a service uses the store in which the results are recorded (OWN-9).
+    /// that such a service uses the store in which the results are recorded.
     pub fn is_clone_of(&self, other: &Self) -> bool {
         std::sync::Arc::ptr_eq(&self.writer, &other.writer)
     }

@@ -1,4 +1,4 @@
-//! Finds the run that keeps killing its host, without blaming the runs beside it (CLM-14).
+//! Finds the run that keeps killing its host, without blaming the runs beside it.
 //!
 //! `claiming` passes the candidates of every claim through here. Taking over an expired lease counts as a crash of that
 //! run, and any commit of the run resets the count. The first crashes count against every run that the host was

@@ -59,7 +59,7 @@ pub(crate) struct NewRun {
     pub(crate) event_id: EventId,
     pub(crate) event_ordinal: i64,
     pub(crate) tenant: TenantName,
-    /// Has the generation of whatever has caused the run. The run may move to a newer one before it starts (GEN-1).
+    /// Has the generation of whatever has caused the run. The run may move to a newer one before it starts.
     pub(crate) scope: Scope,
     pub(crate) queue_class: QueueClass,
     pub(crate) ordering: EventOrdering,
@@ -180,7 +180,7 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
         let number = if inherited.is_original { run.event_ordinal } else { -tx.sequences.replay() };
         let ordinal = item_ordinal(number, run.scope.work_type);
         // The flow of a connection never queues, because an earlier run, such as that of its own timer, may be waiting
-        // for this very connection (APP-11). `finalize::accounts` keeps such a run from undoing the flow's changes.
+        // for this very connection. `finalize::accounts` keeps such a run from undoing the flow's changes.
         if inherited.origin == RunOrigin::Connection {
             inherited.lanes.retain(|lane| !lanes.is_occupied(lane));
         }
@@ -288,7 +288,7 @@ impl NewRun {
         if self.origin.replaced_head().is_some() {
             inherited.lanes.clear();
         } else if inherited.action.is_some() {
-            // A timer belongs to its source, and does not hold up the rest of the route (TMR-1).
+            // A timer belongs to its source, and does not hold up the rest of the route.
             inherited.lanes.retain(|lane| lane.kind != LaneKind::Route);
         }
         inherited

@@ -1,4 +1,4 @@
-//! Ends the deadlocks of runs that wait for each other through ordering lanes (CHD-3).
+//! Ends the deadlocks of runs that wait for each other through ordering lanes.
 //!
 //! A waiting run waits for the children that it has called, and a blocked run for the heads of its lanes. Two runs that
 //! each call a child with the other's source key thus form a cycle. The start of a child cannot see that, because the

@@ -1,4 +1,4 @@
-//! Records the webhooks whose deduplication key already belongs to an Event (ADM-5). `materialize` calls this in the
+//! Records the webhooks whose deduplication key already belongs to an Event. `materialize` calls this in the
 //! transaction that stores a group of webhooks.
 //!
 //! An exact duplicate is only counted. A *variant* has the same key but another body or event type, and its content is

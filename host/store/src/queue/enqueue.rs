@@ -80,7 +80,7 @@ pub enum WebhookKind {
     Signal(SignalName, Option<SignalReceiver>),
 }
 
-/// The only execution that may receive a signal. It must be waiting for it already (SIG-5).
+/// The only execution that may receive a signal. It must be waiting for it already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SignalReceiver {
     /// The execution.
@@ -195,7 +195,7 @@ pub(crate) struct EncodedWebhook {
     pub(super) headers: Bytes,
     /// One per event.
     pub(super) bodies: Vec<EncodedBody>,
-    /// Whether it is a consequence of work that was already accepted, so that no quota refuses it (QUO-3).
+    /// Whether it is a consequence of work that was already accepted, so that no quota refuses it.
     pub(super) is_accepted: bool,
     /// The run that has created it, if it is a child, a signal or a successor.
     pub(super) sender: Option<WorkItemId>,
@@ -234,7 +234,7 @@ impl EncodedWebhook {
             WebhookKind::Provider | WebhookKind::Signal(..) => Origin::Route { is_mirror },
             WebhookKind::App => Origin::App { is_mirror },
             // `Refuse` shows that the API has asked for this tick. With that origin, the application is notified when
-            // the run ends (NTF-2).
+            // the run ends.
             WebhookKind::Tick if self.webhook.reused_key == ReusedKey::Refuse => Origin::Api,
             WebhookKind::Tick => Origin::Schedule,
             WebhookKind::Start => Origin::Api,

@@ -1,5 +1,5 @@
 //! Tombstones of erased Events. A tombstone has keyed hashes of exactly what deduplication compares, and none of the
-//! Event's data (ERA-3). Erasure writes it, and `keys` looks it up for arriving webhooks.
+//! Event's data. Erasure writes it, and `keys` looks it up for arriving webhooks.
 //!
 //! If a provider sends the event again, it must neither run twice nor bring the data back. A tombstone lasts for the
 //! retention period of Events. The period counts from the erasure, because a pending message or a failed run may have

@@ -1,4 +1,4 @@
-//! Divides the ready rows of a claim between tenants (CLM-10).
+//! Divides the ready rows of a claim between tenants.
 //!
 //! The claim index sorts each range of ready rows by tenant, so a plain `LIMIT` would always favour the first tenants.
 //! Instead, a deficit round robin (DRR) picks the tenant of each row, separately for each [`Tier`] of queue classes.
@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //! - The rows and statements of a claim are bounded, whatever the number of tenants and their backlogs.
-//! - Each tenant's rows in a tier are claimed in order (CLM-3).
+//! - Each tenant's rows in a tier are claimed in order.
 //! - A claim returns fewer rows than it asked for only if all other ready rows are locked by concurrent claims,
 //!   or its [`TenantShares`] limit the rows of a tenant.
 

@@ -116,7 +116,7 @@ row_struct! {
         timer_source: Option<String>,
         /// Its parent, if that waits for it.
         awaited_by: Option<WorkItemId>,
-        /// Whether later ticks of its schedule have passed it, or its predecessor, while a step was held (HLD-5).
+        /// Whether later ticks of its schedule have passed it, or its predecessor, while a step was held.
         is_overtaken: bool,
         /// Whether the item is in a projection.
         is_projected: bool,
@@ -321,8 +321,7 @@ impl Plan<'_> {
         let Some(head) = head else { return Ok(FinishOutcome::NotRecorded) };
         if !finish.admissions.is_empty() {
             // The tenant may have gone so far over its storage quota since the claim that its runs must wait. The
-            // requests are then not sent directly, but become messages, which wait in their queues until there is room
-            // (QUO-4).
+            // requests are then not sent directly, but become messages, which wait in their queues until there is room.
             let is_postponed = tx.tenants.quota_postpones_runs(&head.tenant, head.origin);
             let admitted = if is_postponed { Vec::new() } else { self.admit(tx, &head.tenant, &mut finish) };
             self.update(head, finish.disposition, finish.now);

@@ -63,7 +63,7 @@ pub enum FinishAuthority {
     Continuation(Continuation),
 }
 
-/// The responses with which a resident run went on, and which its [`Finish`] records (STP-10).
+/// The responses with which a resident run went on, and which its [`Finish`] records.
 ///
 /// Such a run has no lease, which saves the commits that would wake and claim it. The finish applies only if the
 /// WorkItem is waiting or ready, has been neither claimed nor moved to another generation since it suspended, and all
@@ -159,11 +159,11 @@ pub enum FinishOutcome {
     Applied,
     /// The result was committed, but only with this number of its followers. The others stay queued.
     Truncated(usize),
-    /// Like `Truncated`, but the last item that was committed has failed as `account_changed`, whatever its result was
-    /// (APP-26). It would have changed state or timers, although its account is gone or a flow of its connection has
+    /// Like `Truncated`, but the last item that was committed has failed as `account_changed`, whatever its result was.
+    /// It would have changed state or timers, although its account is gone or a flow of its connection has
     /// changed them since it began.
     AccountChanged(usize),
-    /// Like `Truncated`, but the store has postponed the last item instead of applying its result (APP-26).
+    /// Like `Truncated`, but the store has postponed the last item instead of applying its result.
     ///
     /// A connect or disconnect flow has passed it, and may have changed its state or timer, so it begins again.
     Postponed(usize),

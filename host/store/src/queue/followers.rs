@@ -1,5 +1,5 @@
 //! Reads the *followers* of claimed items: the blocked items behind them in their ordering lanes, which the same
-//! executor may run next (CLM-11). A head and its followers form a *streak*, which `executor::streak` finishes in one
+//! executor may run next. A head and its followers form a *streak*, which `executor::streak` finishes in one
 //! commit.
 //!
 //! Followers are not leased. They stay blocked behind the head, whose lease keeps everyone else away from them. This

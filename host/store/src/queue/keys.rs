@@ -15,9 +15,9 @@
 //! An Event that has been *erased*, to remove a person's data, goes on owning its key, so that a retry cannot bring the
 //! data back. Only a *tombstone* of it remains, with hashes that are keyed by a secret of the host (see `erased`).
 //!
-//! On a shared database, the first read can miss a concurrent insert (MAT-3), so the unique index decides. The insert
+//! On a shared database, the first read can miss a concurrent insert, so the unique index decides. The insert
 //! skips keys that are taken, and the transaction reads back which of its rows exist. The winners of the others are
-//! fetched with a locking read. Losing a key raises no error and rolls nothing back (MAT-5).
+//! fetched with a locking read. Losing a key raises no error and rolls nothing back.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -101,7 +101,7 @@ impl<'a> Arrival<'a> {
         }
     }
 
-    /// Returns a digest of exactly what makes another arrival a duplicate of this one (STP-14). It does not depend on which
+    /// Returns a digest of exactly what makes another arrival a duplicate of this one. It does not depend on which
     /// of two payloads got their key first. If the database loses its latest commits and the event is stored again, it
     /// thus has the same identity, and its run's requests get the same idempotency keys.
     fn identity(&self) -> [u8; 32] {
@@ -238,7 +238,7 @@ impl Owner {
         }
     }
 
-    /// Returns `true` if the arrival is a duplicate of this Event (MAT-4). Source keys are only comparable if the same
+    /// Returns `true` if the arrival is a duplicate of this Event. Source keys are only comparable if the same
     /// generation derived both, because another may have other rules for them.
     fn matches(&self, webhook: &Webhook, event: &NewEvent) -> bool {
         let has_same_source = self.generation != webhook.generation || self.has_source_of(event);
@@ -397,7 +397,7 @@ impl Owners {
             self.insert_unowned(tx, arrivals, ReadBatch::default()).await?;
         }
         // An existing Event without a WorkItem is about to get one. It is locked first, because another transaction may
-        // be creating the same missing WorkItem (MAT-6).
+        // be creating the same missing WorkItem.
         let new: HashSet<i64> = arrivals.iter().filter_map(|arrival| arrival.inserted).collect();
         let is_uncovered = |owner: &Owner| !owner.has_work_item && !new.contains(&owner.ordinal);
         let uncovered = arrivals.iter().map(|arrival| &arrival.key).filter(|key| is_uncovered(&self.by_key[*key]));

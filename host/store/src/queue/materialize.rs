@@ -183,7 +183,7 @@ fn authorize(tx: &Transaction<'_>, owners: &Owners, encoded: &EncodedWebhook) ->
     owners.check_complete(tenant)
 }
 
-/// Returns the positions of the webhooks that their tenants' quotas refuse. A duplicate is never among them (QUO-3).
+/// Returns the positions of the webhooks that their tenants' quotas refuse. A duplicate is never among them.
 async fn over_quota(
     tx: &mut Transaction<'_>,
     group: &[&EncodedWebhook],

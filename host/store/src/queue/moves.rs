@@ -1,4 +1,4 @@
-//! Moves a run that has started to another generation of its pack (GEN-3). `supervisor::drain` first checks that the
+//! Moves a run that has started to another generation of its pack. `supervisor::drain` first checks that the
 //! new code matches the run's journal. The move then applies only if the run is still as it was checked.
 //!
 //! Each claim increments a run's epoch, and a result is stored only under the present one.
@@ -59,9 +59,9 @@ pub struct RunMove {
     pub to: GenerationNumber,
     /// The part of its journal that the new code matches, unless that is all of it.
     pub keep: Option<JournalPrefix>,
-    /// Whether the rest, which is removed, may contain writes that the new code could then make a second time (RPL-6).
+    /// Whether the rest, which is removed, may contain writes that the new code could then make a second time.
     pub allows_repeats: bool,
-    /// Whether a changed write counts as the stored one, if it has the same target (STP-18).
+    /// Whether a changed write counts as the stored one, if it has the same target.
     pub same_writes: bool,
     /// Current time.
     pub now: Timestamp,
@@ -210,7 +210,7 @@ fn interrupt(tx: &mut Transaction<'_>, row: &mut UnfinishedRun, due_at: Option<T
     tx.count_work_item(&row.scope, Some(row.run.state), state);
     tx.work_changed = true;
     // There is nothing to fence before the first claim, and the epoch must then stay 0. While a pack takes over from an
-    // external legacy worker, a higher epoch is taken to mean that the pack has already claimed the Event (OWN-1).
+    // external legacy worker, a higher epoch is taken to mean that the pack has already claimed the Event.
     row.epoch += u32::from(row.epoch > 0);
     row.run.state = state;
     row.sort_key = due_at.map_or(row.sort_key, Timestamp::as_millis);

@@ -1,4 +1,4 @@
-//! Finds and ends the runs of a connection whose work has ended (APP-26).
+//! Finds and ends the runs of a connection whose work has ended.
 //!
 //! Such a run could only fail, but may sleep or wait for a long time first, at the head of an ordering lane that the
 //! next account needs.

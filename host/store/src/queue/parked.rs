@@ -1,4 +1,4 @@
-//! Parked events: those that arrived on the route of an app when no tenant could take them (APP-17 to APP-20).
+//! Parked events: those that arrived on the route of an app when no tenant could take them.
 //!
 //! Intake parks an event here if no tenant can take it yet. The *hand-over* later turns it into an ordinary Event of
 //! the tenant.
@@ -252,7 +252,7 @@ impl ParkRequest {
     }
 
     /// Returns a value that is equal for duplicates. An event with a known key and another payload is parked too, and
-    /// the hand-over applies the route's policy for reused keys to it, which decides whether it is a new Event (ADM-5).
+    /// the hand-over applies the route's policy for reused keys to it, which decides whether it is a new Event.
     fn fingerprint(&self, account: &str, event: &NewEvent) -> [u8; 32] {
         let source = event.source_key.as_deref().unwrap_or_default();
         let mut hash = Sha256::new();

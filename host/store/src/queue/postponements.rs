@@ -1,11 +1,11 @@
 //! Postpones the WorkItems of a tenant that is disabled, far over its quota or no longer has their pack, and those of
-//! all tenants during an operator's hold (TEN-10, QUO-4, ACC-10, REW-8). `claiming` calls this for its candidates, and
+//! all tenants during an operator's hold. `claiming` calls this for its candidates, and
 //! `tenants::quotas` resumes the items when the cause is gone. The schema calls such items *held*, whatever the cause.
 //!
 //! A run's *origin* is what has caused it, such as a webhook or a timer. It matters because a growing excess over the
 //! quota stops runs that can multiply, such as those of timers, before it stops the others.
 //!
-//! The runs that a rewind has brought back are postponed too, whatever their tenant (REW-10). They share one time, and
+//! The runs that a rewind has brought back are postponed too, whatever their tenant. They share one time, and
 //! `commit::rewind::hold` resumes them.
 //!
 //! Skipping them would slow down every claim for as long as they wait. Instead, the claim that finds one delays it to a

@@ -18,8 +18,8 @@ use super::contention::OnBusy;
 use super::lane::{LaneRow, lock_by_id, save_lanes};
 use crate::commit::transaction::{Scope, Transaction};
 
-/// Selects the first blocked item after a position in each lane. Items of other programs' work types are ignored
-/// (CLM-4). MySQL only reads the index in order if the sort key includes the lane. `waiting_route` is a generated
+/// Selects the first blocked item after a position in each lane. Items of other programs' work types are ignored.
+/// MySQL only reads the index in order if the sort key includes the lane. `waiting_route` is a generated
 /// column, which has the lane's id only while the item is blocked.
 pub(crate) const ROUTE_SUCCESSORS: &str = "
     SELECT {merge:resolved} resolved.lane_id, resolved.after_ordinal, ordinal, blockers, pack, work_type, generation

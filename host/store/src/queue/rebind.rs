@@ -1,4 +1,4 @@
-//! Gives the active generation to runs that have not started, if that is safe (GEN-1, GEN-2).
+//! Gives the active generation to runs that have not started, if that is safe.
 //!
 //! A run is *outdated* if its generation is no longer the active one. [`Rule`] decides whether such a run moves, and
 //! [`StayReason`] lists why it may not.

@@ -64,19 +64,20 @@ pub enum ReplayOutcome {
     NoGeneration,
     /// The tenant has reached its quota.
     OverQuota,
-    /// The replay would start over or at a chosen step, and so repeat the write that the step with this number has made (RPL-6).
+    /// The replay would start over or at a chosen step, and so repeat the write that the step with this number has
+    /// made.
     WouldRepeat(u32),
-    /// The run has ended by undoing its writes, so a replay has to start over (RPL-7).
+    /// The run has ended by undoing its writes, so a replay has to start over.
     Compensated,
-    /// The replay could overwrite what this later run of its source has written (RPL-8). Without a run, the history is
+    /// The replay could overwrite what this later run of its source has written. Without a run, the history is
     /// too long or too old to rule that out.
     Overtaken(Option<WorkItemId>),
-    /// Retention has deleted the steps that the replay would take over, or that would show what it repeats (RET-7).
+    /// Retention has deleted the steps that the replay would take over, or that would show what it repeats.
     JournalPruned,
-    /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5). A chain has the ID
+    /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled. A chain has the ID
     /// of its first WorkItem.
     Cancelled(WorkItemId),
-    /// The work of the connection that owns the WorkItem has ended (APP-26).
+    /// The work of the connection that owns the WorkItem has ended.
     AccountChanged,
     /// The Event is a signal, which only ends the wait of another run, and has no flow to run.
     Signal,
@@ -89,7 +90,7 @@ pub enum ReplayOutcome {
 pub enum ReplayCheck {
     /// A child would be created that has no writes to repeat, or may repeat them.
     Unguarded,
-    /// A child would be created on this generation. It would inherit writes, and stop rather than repeat one (RPL-6).
+    /// A child would be created on this generation. It would inherit writes, and stop rather than repeat one.
     Guarded(GenerationNumber),
     /// No child would be created.
     Refused(ReplayOutcome),
@@ -102,17 +103,17 @@ pub struct Replay {
     pub parent: WorkItemId,
     /// Id for the new WorkItem.
     pub child: WorkItemId,
-    /// Generation that runs the child. Defaults to the pack's active generation (RPL-3).
+    /// Generation that runs the child. Defaults to the pack's active generation.
     pub generation: Option<GenerationNumber>,
     /// The first step that the child must not take over. By default, it takes all steps of a dead parent, and none of one
-    /// that is done or has undone its writes (STP-7).
+    /// that is done or has undone its writes.
     pub from_step: Option<u32>,
-    /// Whether the child may repeat or overwrite writes that have succeeded (RPL-6 to RPL-9).
+    /// Whether the child may repeat or overwrite writes that have succeeded.
     pub allows_repeats: bool,
-    /// Whether a changed write counts as the recorded one, if it has the same target (STP-18). It is then answered from
+    /// Whether a changed write counts as the recorded one, if it has the same target. It is then answered from
     /// the journal, and not sent again.
     pub same_writes: bool,
-    /// Whether the WorkItem is replayed even if it belongs to a cancelled chain (CAN-5).
+    /// Whether the WorkItem is replayed even if it belongs to a cancelled chain.
     pub includes_cancelled: bool,
     /// How long finished runs are certainly retained. Nothing shows whether an older parent has been overtaken.
     pub events_kept: Duration,
@@ -366,7 +367,7 @@ impl LockedRows {
     fn place_to_check(&self, request: &Replay) -> Option<Place> {
         let parent = self.parents.get(&request.parent)?;
         // An operator who asks for a fresh start knows that the flow reads everything anew. The replay of a success
-        // starts afresh too, and repeats no effect (RPL-9).
+        // starts afresh too, and repeats no effect.
         let has_succeeded = parent.run.state == WorkState::Done && parent.conclusion == Conclusion::Returned;
         let starts_afresh = request.from_step.map_or(has_succeeded, |step| step == 0);
         let is_replayable = parent.run.state.is_terminal() && !self.children.contains_key(&request.parent);

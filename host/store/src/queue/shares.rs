@@ -18,7 +18,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::tenant::TenantDirectory;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-/// Tracks which tenant is next for one group of interchangeable executors (CLM-10). Clones share state.
+/// Tracks which tenant is next for one group of interchangeable executors. Clones share state.
 ///
 /// The state only affects the order of claims. If it is lost, or outdated by a rollback or another host, later claims
 /// correct it from the claim index.
@@ -40,7 +40,7 @@ struct State {
     is_search_unfinished: bool,
 }
 
-/// A claim takes rows of its preferred queue classes before any others (QCL-2), so each of these two tiers is scheduled
+/// A claim takes rows of its preferred queue classes before any others, so each of these two tiers is scheduled
 /// separately.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Tier {

@@ -1,8 +1,8 @@
-//! Ties a signed webhook to the first account that uses it, if its signature does not cover the account (APP-21).
+//! Ties a signed webhook to the first account that uses it, if its signature does not cover the account.
 //!
 //! All tenants share an app's webhook route, and the request names the provider account that it is for. If that name is
 //! not signed, whoever has one genuine request could send it again for another account. Intake calls this to refuse
-//! that. Likewise, it ties a one-time token to the digest of its body, in place of an account (ADM-10).
+//! that. Likewise, it ties a one-time token to the digest of its body, in place of an account.
 //!
 //! Rows hold only digests and belong to no tenant, so they outlast Events, disconnections and erasure. Otherwise,
 //! deleting a tenant's data would make its old requests usable for another account.

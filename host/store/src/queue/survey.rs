@@ -1,4 +1,4 @@
-//! Tells a host where work is, with one statement for all packs, generations and classes (IDL-2).
+//! Tells a host where work is, with one statement for all packs, generations and classes.
 //!
 //! The result of that statement is a [`Survey`]. Schedulers and the loader of generations share the latest one, and callers
 //! that need a newer one at the same time share the query. This host's own commits need none: they wake the schedulers of

@@ -1,4 +1,4 @@
-//! Stores the tags of runs (TAG-1): in `work_item.tags` for reading them, and in `run_tag` for searching.
+//! Stores the tags of runs: in `work_item.tags` for reading them, and in `run_tag` for searching.
 //!
 //! A *tag* is a label that a flow gives its run, so that operators can find it. `finalize` calls this when a flow has
 //! added tags, and `create` when a new run inherits them.

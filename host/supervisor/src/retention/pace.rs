@@ -1,4 +1,4 @@
-//! Decides how large retention's pages are, and how long it pauses between them (RET-5).
+//! Decides how large retention's pages are, and how long it pauses between them.
 //!
 //! A page takes about a dozen round trips however large it is. So pages grow until most of their time goes to deleting rows,
 //! which on a distant database takes thousands of them, and on SQLite a few hundred.

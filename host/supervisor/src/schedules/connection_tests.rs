@@ -95,7 +95,6 @@ impl Host {
     }
 }
 
-// APP-30, TMR-3, TMR-5
 #[tokio::test]
 async fn each_connection_ticks_at_its_own_time_and_waits_only_for_its_own_run() {
     let mut host = Host::start().await;
@@ -117,7 +116,6 @@ async fn each_connection_ticks_at_its_own_time_and_waits_only_for_its_own_run() 
     assert_eq!(runs, 2 * 4 + 2, "only one tick queues up behind the stuck run");
 }
 
-// APP-30
 #[tokio::test]
 async fn change_of_a_connection_replans_no_other() {
     let mut host = Host::start().await;
@@ -134,7 +132,6 @@ async fn change_of_a_connection_replans_no_other() {
     assert_eq!(host.describe(Some("crm.2")).state, ScheduleState::NotConnected);
 }
 
-// TMR-6
 #[tokio::test]
 async fn pause_applies_to_all_connections_unless_it_names_one() {
     let mut host = Host::start().await;
@@ -149,7 +146,6 @@ async fn pause_applies_to_all_connections_unless_it_names_one() {
     assert_eq!(host.run_next_hour().await, ["crm.2", "crm.3"]);
 }
 
-// ACC-19
 #[tokio::test]
 async fn tenant_cannot_undo_for_one_connection_what_an_operator_has_set_for_all() {
     let host = Host::start().await;

@@ -106,7 +106,7 @@ impl SchedulePlanner {
     }
 
     /// Returns `true` if the tick `at` must wait for an operator, because the commits that a rewind has lost may have
-    /// handled it (REW-10). A later tick does not wait, and stands in for it as for any missed one.
+    /// handled it. A later tick does not wait, and stands in for it as for any missed one.
     pub(crate) fn holds(&self, plan: &Plan, at: Timestamp) -> bool {
         self.tenants.restored_work().is_some_and(|restored| restored.covers(at + plan.delay))
     }
@@ -152,7 +152,7 @@ impl SchedulePlanner {
 /// They do not while an operator has put all work on hold, as after the database has lost commits.
 ///
 /// Like timers, schedules add stored data without any input, so they stop while the tenant is far over its storage
-/// quota (QUO-4).
+/// quota.
 pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &PackName) -> bool {
     !tenants.is_on_hold()
         && tenants.level(name) < QuotaLevel::Overrun

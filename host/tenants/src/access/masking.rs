@@ -1,4 +1,4 @@
-//! Keeps the secrets of an [`Access`] out of the responses that flows and operators see (CRD-1).
+//! Keeps the secrets of an [`Access`] out of the responses that flows and operators see.
 //!
 //! To *mask* a response is to overwrite every copy of a secret with asterisks. [`Exchange`](crate::Exchange) does that
 //! to the headers, and to the body as it arrives.
@@ -106,7 +106,7 @@ impl Access {
     ///
     /// A tenant can choose any text as a secret, such as `payouts_blocked`. Masking that would let it edit what a
     /// shared destination tells the operator's flow, and showing it would break the rule that no guest sees a
-    /// credential (CRD-1).
+    /// credential.
     pub(crate) fn must_withhold(&self, text: &[u8]) -> bool {
         self.has_tenant_secrets && self.own_secrets().any(|secret| contains_secret(text, secret))
     }

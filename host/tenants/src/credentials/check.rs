@@ -1,4 +1,4 @@
-//! Sends an app's *check*: one request with a grant, which shows that it works and whose it is (APP-22, APP-25).
+//! Sends an app's *check*: one request with a grant, which shows that it works and whose it is.
 //!
 //! The check is sent like a flow's request, with the settings of the app's destination, and its response is masked.
 

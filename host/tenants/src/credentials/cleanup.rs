@@ -1,5 +1,5 @@
 //! Cleans up after a connection that has been replaced, deleted or refused: ends its runs, and erases its data if it
-//! loses that (APP-24, APP-26).
+//! loses that.
 //!
 //! Its entry says so until the cleanup is complete. Every host works on it, and each page is safe to repeat.
 
@@ -32,7 +32,7 @@ impl Credentials {
     /// Fails if the store does.
     pub async fn clean_up(&self, tenant: &TenantName, id: &ConnectionId) -> Result<bool, TenantError> {
         let tenants = self.resources.tenants();
-        // Nothing is deleted during a hold (REW-8), and the erasure of a tenant includes its connections.
+        // Nothing is deleted during a hold, and the erasure of a tenant includes its connections.
         if tenants.is_on_hold() || tenants.get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting) {
             return Ok(false);
         }

@@ -1,4 +1,4 @@
-//! The status of a connection, and the notifications that tell the application about its changes (APP-28, APP-29).
+//! The status of a connection, and the notifications that tell the application about its changes.
 //!
 //! A connection is *rejected* if the customer has to connect again. Its document records whether the application was
 //! last told so. Every write compares that record with the present status, and stores a notification in the same commit

@@ -1,4 +1,4 @@
-//! Tries the key that a customer has entered into a form at its provider (APP-22).
+//! Tries the key that a customer has entered into a form at its provider.
 //!
 //! The entered [fields](super::fields) are the connection's grant. They are put into the form's `credential` whenever
 //! the connection is loaded, which then works like any credential of that type. Before the fields are stored,

@@ -1,5 +1,4 @@
-//! Lets a connection learn its account from the grant that it has, if its app has only since begun to name accounts
-//! (APP-25).
+//! Lets a connection learn its account from the grant that it has, if its app has only since begun to name accounts.
 //!
 //! The app's check is sent once for each such connection, one at a time. Without a check, the response to the next
 //! refresh serves. A connection whose grant does not tell, or whose account another one has, goes on without it.

@@ -453,7 +453,7 @@ impl Credentials {
     }
 
     fn unexpired_links(&self, entry: Option<&Entry>) -> Vec<Link> {
-        // A link from before a rewind may have been used in the lost commits (REW-9).
+        // A link from before a rewind may have been used in the lost commits.
         let entry = entry.filter(|entry| !self.resources.ask_rewinds(|record| record.has_restored(&entry.resource)));
         let mut links: Vec<Link> = entry.and_then(|entry| self.keyring.open(entry).ok()).unwrap_or_default();
         links.retain(|link| self.env.now().as_millis() < link.ends_at());

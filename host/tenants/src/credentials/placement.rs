@@ -1,4 +1,4 @@
-//! Stores a new grant in the connection that [`Roster::place`] chooses for it (APP-24, APP-25).
+//! Stores a new grant in the connection that [`Roster::place`] chooses for it.
 //!
 //! The placement is decided on this host's cache, and the store checks it again. If another grant was faster, it is
 //! decided anew.
@@ -220,7 +220,7 @@ impl Credentials {
     /// Gives the document's account to its connection, if that has none and no other connection has this one.
     pub(super) fn identify(&self, key: &ResourceKey, document: &mut Document) {
         let Some((id, number)) = CredentialId::of(key).zip(document.number) else { return };
-        // The account in any other credential does not come from a party that the operator trusts (APP-6).
+        // The account in any other credential does not come from a party that the operator trusts.
         let account = document.revealed.account.as_ref().filter(|_| document.is_connection());
         let Some((tenant, account)) = id.tenant.as_ref().zip(account) else { return };
         let digest = account_key(id.name.as_str(), account);

@@ -75,7 +75,7 @@ const QUICK_RENEWALS_MAX: usize = 8;
 const RENEWALS_WINDOW: Duration = Duration::from_secs(24 * 3_600);
 /// Longest pause between failed token requests early in an outage. An unanswered request is also repeated after this
 /// time, if that is safe. Waiting messages may take another 4 s to ask for the token, and delivery must resume within
-/// 10 s of the provider's recovery (CRD-24).
+/// 10 s of the provider's recovery.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Later, the interval is this much for each failure so far, which stays near or below a twentieth of the outage.
 const RETRY_GROWTH: Duration = Duration::from_millis(250);
@@ -110,7 +110,7 @@ pub(super) struct Session {
     pub(super) installation: Option<String>,
     pub(super) access_token: Option<AccessToken>,
     /// The latest access tokens that may still be valid, newest first. An API can show a token that it has received
-    /// earlier, so a token stays here, and is masked, after it has been replaced or rejected (CRD-1).
+    /// earlier, so a token stays here, and is masked, after it has been replaced or rejected.
     #[serde(default)]
     pub(super) issued_tokens: Vec<AccessToken>,
     pub(super) phase: Phase,
@@ -192,7 +192,7 @@ impl Session {
             _ if self.phase == Phase::Refreshing => return LEASE,
             0 => return Duration::ZERO,
             // The app has changed since the failure. The operator may have corrected its secret, so there is no reason
-            // to wait (CRD-23).
+            // to wait.
             _ if self.failed_app_version.is_some_and(|failed| app_version > Some(failed)) => Duration::ZERO,
             failures if self.is_revoked => {
                 PROBE_INTERVAL_MIN.saturating_mul(2_u32.saturating_pow(failures - 1)).min(PROBE_INTERVAL_MAX)

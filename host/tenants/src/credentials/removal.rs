@@ -1,4 +1,4 @@
-//! Removes a credential or the grant of a connection, and revokes it at the provider (APP-12, APP-32).
+//! Removes a credential or the grant of a connection, and revokes it at the provider.
 //!
 //! Some providers revoke all grants of a customer at once, so a late revocation could end the next one. A removal
 //! therefore first stores [`Stage::Revoking`]. Only the host that has stored it revokes the grant, and no new consent
@@ -101,7 +101,7 @@ impl Credentials {
     ) -> Result<Connection, TenantError> {
         self.resources.sync().await?;
         let (credential, id) = self.locate(tenant, app, selector)?;
-        // Without its plaintext, only its unique key shows that a credential is a connection's (APP-9).
+        // Without its plaintext, only its unique key shows that a credential is a connection's.
         let is_unreadable =
             |entry: &Entry| entry.resource.unique_key.is_some() && self.keyring.open::<Document>(entry).is_err();
         if removal == Removal::Forced
@@ -251,7 +251,7 @@ impl Credentials {
     }
 
     /// Returns `true` if revoking the grant ends all of its account, and another connection to the provider may have
-    /// that account (APP-32).
+    /// that account.
     fn may_end_others(&self, key: &ResourceKey, document: &Document) -> bool {
         // A tenant's own client belongs to none of the operator's projects.
         let Some(client) = document.oauth2().filter(|client| client.revoke_ends_account && !document.is_tenant_defined)

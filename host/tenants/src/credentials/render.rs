@@ -172,8 +172,7 @@ impl Rendered {
             self.url_suffix.push(if index == 0 { '?' } else { '&' });
             self.url_suffix.push_str(&format!("{}={}", encode_parameter(name), encode_parameter(&value)));
             // Links to further pages repeat the parameter. Its name is masked too, so that it becomes nothing but
-            // asterisks. When a flow follows such a link, the host drops that part and adds the real parameter again
-            // (CRD-9).
+            // asterisks. When a flow follows such a link, the host drops that part and adds the real parameter again.
             self.secrets.push(format!("{name}={value}"));
         }
         for secret in spec.secrets.values() {

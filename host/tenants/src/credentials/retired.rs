@@ -1,4 +1,4 @@
-//! Keeps masking the secrets that a change has removed from a credential (CRD-1).
+//! Keeps masking the secrets that a change has removed from a credential.
 //!
 //! A replaced key often stays valid until someone revokes it, and an API can show it, for example in a log of requests.
 //! Such a *retired* secret is stored with the credential and never sent. A connection also masks those of its app.

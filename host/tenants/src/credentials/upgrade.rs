@@ -1,4 +1,4 @@
-//! Upgrades an app that was stored before connections had one account for life (APP-25).
+//! Upgrades an app that was stored before connections had one account for life.
 //!
 //! Such an app has a copy of its preset, but not the preset's name, so it is recognized by its endpoints. A preset
 //! that used to name no account has the table `[upgrade]`.

@@ -1,4 +1,4 @@
-//! The secrets of [registered routes](forebay_core::model::pack::Route::registered_secret) (APP-23).
+//! The secrets of [registered routes](forebay_core::model::pack::Route::registered_secret).
 //!
 //! The host generates such a secret or stores the provider's choice, and masks it in responses. The connection through
 //! which a route is registered lists the secret in its entry, and the store deletes the two together.
@@ -36,7 +36,7 @@ const WINDOW_TIME_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of windows of one secret. The newest ones end last, so dropping the others closes nothing early.
 const WINDOWS_MAX: usize = 64;
 
-/// The time in which a route answers the handshake that a registering step causes (ADM-12).
+/// The time in which a route answers the handshake that a registering step causes.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeWindow {
     /// Unix time in milliseconds.

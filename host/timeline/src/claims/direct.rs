@@ -1,4 +1,4 @@
-//! Direct claims, which let a flow's step be sent at once instead of being queued as a message (STP-10).
+//! Direct claims, which let a flow's step be sent at once instead of being queued as a message.
 //!
 //! Before a run stores its new steps, it asks the shard that has their lanes for permits, and the shard answers with
 //! [`Claims::claim_direct`]. Like any other claim, a direct one takes a permit of its lane's limit and one of the
@@ -40,7 +40,7 @@ impl ClaimTurn<'_, '_> {
     /// Returns `true` if a queued message is ahead of a step with this head start, or waits for a probe of the circuit.
     /// While the circuit breaker allows only a few trial requests, those go to the messages that are already waiting.
     ///
-    /// So that older runs go first, a step ranks as if it had already been due for `head_start` (STP-16).
+    /// So that older runs go first, a step ranks as if it had already been due for `head_start`.
     fn is_behind_queue(&self, lane: LaneNumber, head_start: Duration) -> bool {
         self.batch.lane(lane).has_rank_up_to(self.now.latest - head_start) || self.schedule.is_circuit_contended(lane)
     }

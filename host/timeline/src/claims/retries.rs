@@ -1,4 +1,4 @@
-//! Keeps the retry of a step ahead of the steps of younger runs (STP-16).
+//! Keeps the retry of a step ahead of the steps of younger runs.
 //!
 //! A lane's queue is sorted by rank, which gives the steps of older runs a head start. Older runs thus finish first,
 //! instead of all runs of a burst advancing together. A lane sends only its first message, so a retry must give up its

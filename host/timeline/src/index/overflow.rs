@@ -1,4 +1,4 @@
-//! Keeps the messages of each ordering key in order within an overflow lane, at no cost in memory (LAN-7).
+//! Keeps the messages of each ordering key in order within an overflow lane, at no cost in memory.
 //!
 //! Messages with the same ordering key must be sent one at a time, in order. Each lane takes memory, so a shard gives
 //! each key its own lane only up to a limit. The further keys of a tenant and destination share one *overflow* lane.

@@ -1,4 +1,4 @@
-//! Finds the messages of a lane that have never been attempted (LAN-8).
+//! Finds the messages of a lane that have never been attempted.
 //!
 //! A lane queues its messages in RocksDB, in the order in which they become due.
 //!

@@ -90,7 +90,7 @@ impl LaneTotals {
         self.next_lane.index() >= index.lanes().len()
     }
 
-    /// Adds each due message of a lane under the reason that `message show` gives for it (OBS-4). Returns the reason of
+    /// Adds each due message of a lane under the reason that `message show` gives for it. Returns the reason of
     /// the first that is eligible.
     fn add_due(&mut self, lane: &Lane, count: &DueCount, lane_reason: BlockReason, now: Interval) -> BlockReason {
         // In an ordered lane, only the first message of each ordering key could be sent, and the others wait for it.

@@ -1,5 +1,4 @@
-//! Chooses what to send after repeated failures, so that poison messages, which always fail, do not delay good ones
-//! (LAN-8).
+//! Chooses what to send after repeated failures, so that poison messages, which always fail, do not delay good ones.
 //!
 //! The schedule visits the lanes round robin. A series of poison messages looks like an outage, and only trying other
 //! messages tells the two apart.

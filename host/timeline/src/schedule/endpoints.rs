@@ -4,7 +4,7 @@
 //! lose no attempt.
 //!
 //! Every request needs an in-flight permit from an allocator that all shards of the host share. The endpoints of one
-//! tenant and destination register there as one *stream*, so that more connections get no more permits (APP-30). It
+//! tenant and destination register there as one *stream*, so that more connections get no more permits. It
 //! queues a request if no permit is free, and [`Endpoints::poll_permits`] collects the grants.
 //!
 //! Invariant: the round robin skips an endpoint, which is then *parked*, if and only if its stream is waiting for a

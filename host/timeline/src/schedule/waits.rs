@@ -1,4 +1,4 @@
-//! Measures how long a lane that could send a message has to wait for the scheduler (DRR-3).
+//! Measures how long a lane that could send a message has to wait for the scheduler.
 //!
 //! The scheduler of a shard serves its lanes round robin.
 //!

@@ -48,7 +48,7 @@ impl<'s> Expirer<'s> {
     ) -> Result<usize, IndexError> {
         if self.store.tenants().directory().is_on_hold() {
             // A hold stops all delivery, as after a restore of the database, until an operator releases it. Nothing
-            // expires meanwhile (REW-8).
+            // expires meanwhile.
             self.schedule_retry(clock.monotonic());
             return Ok(0);
         }

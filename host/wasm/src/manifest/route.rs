@@ -463,7 +463,7 @@ fn check_aliases(
     Ok(checked)
 }
 
-/// Checks that nothing copies a secret from a request into its event, and that a secret has one purpose (ADM-9).
+/// Checks that nothing copies a secret from a request into its event, and that a secret has one purpose.
 fn check_secrets(route: &Route) -> Result<(), Invalid> {
     let read = route.rules().flat_map(|(key, rule)| rule.headers().into_iter().map(move |name| (key, name)));
     let mut stored = read.chain(route.keep_headers.iter().map(|name| ("keep_headers", name)));

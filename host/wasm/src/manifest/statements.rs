@@ -76,7 +76,7 @@ pub(super) fn attach(raw: RawStatements, destinations: &mut [DeclaredDestination
     }
 }
 
-/// Reports the statements that would reach the rows of all tenants without saying so (DST-7).
+/// Reports the statements that would reach the rows of all tenants without saying so.
 pub(super) fn check_scopes(destinations: &[DeclaredDestination], report: &mut Report) {
     for DeclaredDestination { name: destination, statements, .. } in destinations {
         for (name, statement) in statements {

@@ -219,7 +219,6 @@ fn runs(scenario: Scenario) -> impl Iterator<Item = Report> {
     (0..SEEDS).map(move |seed| Model::new(scenario.clone(), seed).run())
 }
 
-// LAN-9
 #[test]
 fn refusals_that_load_did_not_cause_back_nothing_up() {
     for (poison_share, wait_ms_max) in [(0.1, 5_000), (0.25, 5_000), (0.5, 15_000)] {
@@ -229,7 +228,6 @@ fn refusals_that_load_did_not_cause_back_nothing_up() {
     }
 }
 
-// LAN-9
 #[test]
 fn writes_do_not_get_the_limit_that_reads_have_earned() {
     for report in runs(Scenario { reads: 900, capacity: Some(10), ..burst(1_300, 500) }) {
@@ -237,7 +235,6 @@ fn writes_do_not_get_the_limit_that_reads_have_earned() {
     }
 }
 
-// LAN-9
 #[test]
 fn limit_is_back_as_soon_as_an_outage_has_ended() {
     // A probe that hangs must time out first.
@@ -252,7 +249,6 @@ fn limit_is_back_as_soon_as_an_outage_has_ended() {
     }
 }
 
-// LAN-9
 #[test]
 fn limit_is_back_after_an_outage_of_a_slow_api() {
     for reply in [Reply::Unavailable, Reply::Throttled, Reply::After(TIMEOUT_MS)] {
@@ -267,7 +263,6 @@ fn limit_is_back_after_an_outage_of_a_slow_api() {
     }
 }
 
-// LAN-8, PRG-2
 #[test]
 fn doubted_backlog_does_not_drain_one_at_a_time() {
     // The last message waits for its backoff, for a probe, and for one round of a third of the limit.
@@ -276,7 +271,6 @@ fn doubted_backlog_does_not_drain_one_at_a_time() {
     }
 }
 
-// LAN-9
 #[test]
 fn queue_that_outgrows_the_timeout_does_not_pass_for_an_outage() {
     for report in runs(Scenario { capacity: Some(2), ..burst(600, 1_000) }) {
@@ -284,7 +278,6 @@ fn queue_that_outgrows_the_timeout_does_not_pass_for_an_outage() {
     }
 }
 
-// LAN-9
 #[test]
 fn workloads_of_the_benchmark_finish_in_time() {
     let narrow = Scenario { capacity: Some(20), refusal: Some(Reply::Unavailable), ..burst(2_000, 100) };
@@ -298,7 +291,6 @@ fn workloads_of_the_benchmark_finish_in_time() {
     }
 }
 
-// LAN-9
 #[test]
 fn failing_writes_among_many_reads_do_not_narrow_the_lane() {
     let Model { mut lane, mut endpoint, .. } = Model::new(Scenario::default(), 0);

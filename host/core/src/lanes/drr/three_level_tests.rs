@@ -12,7 +12,6 @@ use crate::lanes::turn::TurnLimits;
 const OPTIONS: DrrOptions = DrrOptions { quantum: 256, cost_max: 1 << 20 };
 const UNLIMITED: TurnLimits = TurnLimits { items_max: u32::MAX, cost_max: u64::MAX, visits_max: u32::MAX };
 
-// DRR-1, DRR-3, DRR-4
 #[test]
 fn latency_stays_within_nested_bounds() {
     const SERVICES: usize = 400;
@@ -86,7 +85,6 @@ fn equal_weights(keys: [usize; 2]) -> Drr<usize> {
     drr
 }
 
-// DRR-1
 #[test]
 fn more_keys_gain_no_extra_share() {
     for size in [256, 1 << 10, 64 << 10] {
@@ -100,7 +98,7 @@ fn more_keys_gain_no_extra_share() {
     }
 }
 
-// DRR-1, DRR-3: repeated parking must not starve any key.
+// Repeated parking must not starve any key.
 #[test]
 fn parked_subgroup_resumes_at_same_key() {
     let mut drr = equal_weights([7, 1]);
@@ -116,7 +114,6 @@ fn parked_subgroup_resumes_at_same_key() {
     assert!(served.iter().enumerate().all(|(index, key)| *key == (first + index) % 7), "{:?}", &served[..20]);
 }
 
-// DRR-2
 #[test]
 fn unserved_offer_is_not_charged() {
     let mut drr = equal_weights([2, 1]);

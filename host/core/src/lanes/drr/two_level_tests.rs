@@ -97,7 +97,7 @@ fn serve_after_warmup(
     served.split_off(served.len() - SERVICES)
 }
 
-// DRR-1, DRR-3, DRR-4: the bounds also hold while other keys join and leave at random.
+// The bounds also hold while other keys join and leave at random.
 #[test]
 fn latency_stays_within_nested_bounds() {
     for_random_configurations(|rng| {
@@ -133,7 +133,6 @@ fn latency_stays_within_nested_bounds() {
     });
 }
 
-// DRR-1
 #[test]
 fn more_keys_gain_no_extra_share() {
     for size in [256, 1 << 10, 64 << 10] {
@@ -146,7 +145,7 @@ fn more_keys_gain_no_extra_share() {
     }
 }
 
-// DRR-1: resetting the inner ring on each visit would starve two of the four keys.
+// Resetting the inner ring on each visit would starve two of the four keys.
 #[test]
 fn inner_ring_persists_across_outer_visits() {
     let (mut drr, groups) = equal_weights(&[4, 4]);
@@ -158,7 +157,7 @@ fn inner_ring_persists_across_outer_visits() {
     assert!(max - min <= 2 * OPTIONS.quantum + 40_000, "{totals:?}");
 }
 
-// DRR-3: a backlogged key is served within the bound regardless of other traffic.
+// A backlogged key is served within the bound regardless of other traffic.
 #[test]
 fn busy_group_does_not_starve_single_key() {
     const SIZE: u64 = 1 << 10;
@@ -174,7 +173,6 @@ fn busy_group_does_not_starve_single_key() {
     );
 }
 
-// DRR-2
 #[test]
 fn group_is_active_while_any_key_is() {
     let (mut drr, _) = equal_weights(&[2, 1]);
@@ -192,7 +190,6 @@ fn group_is_active_while_any_key_is() {
     assert!(drr.is_idle(), "a group of weight 0 is paused");
 }
 
-// DRR-2
 #[test]
 fn groups_share_by_weight() {
     for size in [256, 1 << 10, 64 << 10] {

@@ -375,13 +375,11 @@ fn check(changes_max: u8) {
     checker.assert_properties();
 }
 
-// TL-7, TL-16
 #[test]
 fn handover_holds_in_every_interleaving() {
     check(2);
 }
 
-// TL-7, TL-16
 #[test]
 fn removing_any_rule_yields_a_counterexample() {
     for &rule in Rule::VARIANTS {

@@ -1,4 +1,4 @@
-//! A host's connections to one SQL destination, and the streams that wait for them (DST-5).
+//! A host's connections to one SQL destination, and the streams that wait for them.
 //!
 //! The permit allocator takes a connection here before it gives a stream to the destination a permit to send.
 //!

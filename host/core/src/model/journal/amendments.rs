@@ -16,7 +16,7 @@ use crate::model::time::Timestamp;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Amendments {
     /// Below this number, a request matches the stored one if it has the same target, even if its headers, query or
-    /// body differ. An operator sets this to declare that the new code's writes are those already made (STP-18).
+    /// body differ. An operator sets this to declare that the new code's writes are those already made.
     pub same_writes_below: u32,
     /// The inherited steps that a replay has decided to replace.
     pub deferred: DeferredSteps,
@@ -43,7 +43,7 @@ pub enum KeyChoice {
 }
 
 /// When the sleeps and waits that a drain has removed were first started. If the new code starts them again, they keep
-/// their due times (GEN-4).
+/// their due times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartTimes(BTreeMap<String, Timestamp>);
 

@@ -1,7 +1,7 @@
-//! The time as a guest sees it, and the times from which its [`Timer`] counts (SLP-2).
+//! The time as a guest sees it, and the times from which its [`Timer`] counts.
 //!
 //! The guest's clock advances only with a completion, and never goes back. Recorded times are never rewritten, so they
-//! are converted for the jumps of the host's clock before they are compared with the present (TL-15).
+//! are converted for the jumps of the host's clock before they are compared with the present.
 
 use std::time::Duration;
 

@@ -233,7 +233,7 @@ impl Cursor {
         Self { amendments, ..self }
     }
 
-    /// Guards the doubtful writes of the run's earlier executions, given the headers of a successor's Event (HLD-2).
+    /// Guards the doubtful writes of the run's earlier executions, given the headers of a successor's Event.
     /// This must precede the first step.
     pub fn with_predecessor(self, headers: &[Header]) -> Self {
         Self { repeats: Repeats::from_headers(headers), ..self }

@@ -1,4 +1,4 @@
-//! Keeps a flow from repeating a write that has, or may have, been carried out although it got no response (HLD-2).
+//! Keeps a flow from repeating a write that has, or may have, been carried out although it got no response.
 //!
 //! Such a step ends with an error or is aborted, and client libraries then try again. Their retry is a new step with a
 //! new idempotency key, so no API could recognize it. [`Repeats`] does, by the request's [identity](write_identity). A

@@ -1,4 +1,4 @@
-//! What an operator's replay may repeat of the output of the executions before it (RPL-9).
+//! What an operator's replay may repeat of the output of the executions before it.
 //!
 //! A run's *output* is its messages, its state and its timers. Only an execution that is done has one, so this concerns
 //! the replays of a success. A message that is the same keeps its idempotency key, by which the receiver recognizes it.

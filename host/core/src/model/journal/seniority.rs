@@ -1,4 +1,4 @@
-//! The seniority of a run: the time by which a Destination Lane orders the run's waiting requests (STP-16).
+//! The seniority of a run: the time by which a Destination Lane orders the run's waiting requests.
 //!
 //! If a lane served its requests in the order of their arrival, it would advance all runs of a backlog together, and
 //! finish none until the end. It serves the run with the oldest seniority first instead. The cursor tracks the

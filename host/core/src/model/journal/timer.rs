@@ -1,4 +1,4 @@
-//! The timeout that a guest can set while it waits for its steps, such as requests (SLP-2). The cursor asks whether it
+//! The timeout that a guest can set while it waits for its steps, such as requests. The cursor asks whether it
 //! has run out.
 //!
 //! The timer measures how long the destination takes, and not how long the host makes a request queue, or retries it.

@@ -272,7 +272,7 @@ impl StepContext<'_> {
         }
         if options.registers.is_some() {
             // The request subscribes a route to the provider's webhooks, and may carry the secret that will verify
-            // them. That must not reach the other hosts that the manifest allows, even by a redirect (APP-23).
+            // them. That must not reach the other hosts that the manifest allows, even by a redirect.
             options.hosts.clear();
         }
         if let Some((_, terms)) = self.terms.iter().find(|(name, _)| *name == destination) {

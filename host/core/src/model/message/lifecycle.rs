@@ -181,7 +181,7 @@ impl Lifecycle {
     /// Makes a dead message due again and returns its new generation.
     ///
     /// A message can be dead before it was ever due, for example if an operator has ended the remaining work of an old
-    /// version of its pack. It then keeps its due time, because nothing may be sent early (TL-3).
+    /// version of its pack. It then keeps its due time, because nothing may be sent early.
     ///
     /// # Errors
     ///

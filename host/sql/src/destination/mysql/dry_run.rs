@@ -1,4 +1,4 @@
-//! Rewrites a statement for the MySQL family so that it affects no row, but still opens all of its tables (DST-2).
+//! Rewrites a statement for the MySQL family so that it affects no row, but still opens all of its tables.
 //!
 //! The server opens the tables of a statement's views, triggers and functions before it evaluates anything. So a *dry
 //! run* reveals a table without transactions as `EXPLAIN` does, but needs no privilege on what is behind a view.

@@ -102,7 +102,7 @@ impl From<Error> for CallError {
 
 /// Returns the privilege and the table, column or routine that a denial names, if its message is in English.
 ///
-/// The account between them includes the host's address, which tenants must not learn, so it is left out (ACC-11).
+/// The account between them includes the host's address, which tenants must not learn, so it is left out.
 fn missing_privilege(message: &str) -> Option<String> {
     let (privilege, rest) = message.split_once(" command denied to user ")?;
     let (_account, object) = rest.rsplit_once("' for ")?;

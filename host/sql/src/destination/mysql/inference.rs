@@ -1,5 +1,5 @@
-//! Asks a destination's MySQL or MariaDB server which string parameters of a statement it would convert to another type
-//! (DST-7), and whether it can write to a table without transactions (DST-2). The first is asked once for each
+//! Asks a destination's MySQL or MariaDB server which string parameters of a statement it would convert to another
+//! type, and whether it can write to a table without transactions. The first is asked once for each
 //! statement and connection, and the second before every write.
 //!
 //! The conversion is silent, and takes `7-up`, `07` and `7e0` all for 7. The parameter `:tenant` is the tenant's name,
@@ -69,7 +69,7 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
     Ok(conversions)
 }
 
-/// Refuses a statement that writes to a table without transactions, which a rollback would leave changed (DST-2).
+/// Refuses a statement that writes to a table without transactions, which a rollback would leave changed.
 ///
 /// To plan a statement, the server opens every table that it may write to, also through views, triggers and functions.
 /// Their definitions then stay locked until the transaction ends. A rollback to a savepoint would release those locks,

@@ -1,5 +1,4 @@
-//! Refuses digits that a server of the MySQL family would take for the index of a member of an `ENUM` or `SET` (DST-4,
-//! DST-7).
+//! Refuses digits that a server of the MySQL family would take for the index of a member of an `ENUM` or `SET`.
 //!
 //! Unless `1` is itself a member, such a column stores it as its first one, without a warning. MySQL also looks it up
 //! so in an index, by which the tenant `1` would read another's rows. The server does not say to which column a

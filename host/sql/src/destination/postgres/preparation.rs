@@ -1,4 +1,4 @@
-//! Prepares a statement on a destination's PostgreSQL server, and leaves nothing else prepared there (DST-11).
+//! Prepares a statement on a destination's PostgreSQL server, and leaves nothing else prepared there.
 //!
 //! tokio-postgres resolves an enum, a domain or any other type that it does not know with statements of its own, which
 //! we call *lookups*. It prepares each once, under a name, and never closes it. Behind a transaction pooler, a lookup

@@ -1,4 +1,4 @@
-//! The contents of the blobs that are kept in the database instead of the object store (BLB-6, BLB-10).
+//! The contents of the blobs that are kept in the database instead of the object store.
 //!
 //! They share `component_chunk` with the components of packs and large requests, since all are immutable values that are too large for a
 //! row. A part's `digest` is its blob's ID, padded with zeros, and its `position` is its offset in the blob.
@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - Parts are added from the start and deleted from the end, so a blob that has any has the one at position 0.
-//! - No part is added to a discarded blob, and its row is deleted after its parts (BLB-5).
+//! - No part is added to a discarded blob, and its row is deleted after its parts.
 
 use std::collections::HashSet;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! Keeps the blobs that one run passes to another, for as long as the receiver is retained (BLB-5).
+//! Keeps the blobs that one run passes to another, for as long as the receiver is retained.
 //!
 //! A blob is normally deleted with the group of runs that has created it. A successor and a timer each begin a new
 //! group, so that a flow which continues forever does not keep all its blobs. The transaction that creates one calls

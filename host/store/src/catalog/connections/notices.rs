@@ -1,4 +1,4 @@
-//! Notifies the application when a connection becomes ready, is rejected or is removed (APP-29).
+//! Notifies the application when a connection becomes ready, is rejected or is removed.
 //!
 //! The store cannot read a credential, so the caller says when one has become ready or rejected. A removal needs no
 //! such word: a credential is a connection's if it has a unique key. Each function takes the `version` after which the

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A generation is only inserted once its whole component is stored, which the inserting transaction verifies.
 //! - Activations of one pack are serialized by its row. Storing a webhook does not lock that row, so a webhook can
-//!   still commit on the previous generation (MAT-2).
+//!   still commit on the previous generation.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Stores the SQL statements that each generation of a pack declares for database destinations, and which of them an
-//! admin has approved (DST-1).
+//! admin has approved.
 //!
 //! A generation's flows call these statements by name, to run them on the operator's own databases.
 //!

@@ -1,4 +1,4 @@
-//! Holds the work that a rewind has brought back, and lets it continue after the operator's release (REW-10).
+//! Holds the work that a rewind has brought back, and lets it continue after the operator's release.
 //!
 //! The record of a rewind has the bounds of that work, a [`RestoredWork`], which each host keeps in its
 //! [`TenantDirectory`]. A claim postpones a restored run (`queue::postponements`), and Publish Admission or an expiry

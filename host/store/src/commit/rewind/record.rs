@@ -1,4 +1,4 @@
-//! The record of rewinds and of the hold, and the interval that a rewind may have lost (REW-6 to REW-10).
+//! The record of rewinds and of the hold, and the interval that a rewind may have lost.
 //!
 //! A host notices a [rewind](super) by its witness. The record tells operators in which interval events may have been
 //! lost, so that they can have them resent. It also says which work is on hold until an operator releases it, and which
@@ -117,7 +117,7 @@ pub struct RewindRecord {
 }
 
 impl RewindRecord {
-    /// Returns `true` if `token` must be refused, because a rewind may have undone its revocation (REW-9).
+    /// Returns `true` if `token` must be refused, because a rewind may have undone its revocation.
     pub fn suspends(&self, token: &Resource) -> bool {
         self.rewinds.tokens_suspended && self.last_version.is_none_or(|version| token.id <= version)
     }

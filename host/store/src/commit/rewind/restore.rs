@@ -1,5 +1,4 @@
-//! Records that a database has been restored from a backup. The CLI calls this before any host opens the database
-//! (REW-7).
+//! Records that a database has been restored from a backup. The CLI calls this before any host opens the database.
 //!
 //! A restore is a [rewind](super): the commits after the backup are lost. Recording it here means that no host has to
 //! notice it, and that the restored work is held before any host can repeat it.

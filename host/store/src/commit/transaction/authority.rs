@@ -4,7 +4,7 @@
 //! Writes such as `queue::materialize` therefore check again inside their transaction, against the `tenant` and
 //! `generation` rows, which are the *authority*.
 //!
-//! Before retention deletes a generation, it *closes* it to new work (RET-9).
+//! Before retention deletes a generation, it *closes* it to new work.
 
 use std::collections::{HashMap, HashSet};
 
@@ -70,7 +70,7 @@ impl Authority {
         self.generations.clear();
     }
 
-    /// Checks that a generation takes new work (RET-9).
+    /// Checks that a generation takes new work.
     pub(crate) fn check_open(&self, pack: &PackName, number: GenerationNumber) -> Result<(), StoreError> {
         if self.generations.get(&(pack.clone(), number)) != Some(&true) {
             return Err(StoreError::Rejected(format!("generation {number} of pack `{pack}` is closed")));

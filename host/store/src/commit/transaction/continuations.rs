@@ -1,5 +1,5 @@
 //! Records the runs that continue in a successor, in the order of their commits. A list of runs uses that order to tell
-//! which of them its first page could see (RUN-7).
+//! which of them its first page could see.
 //!
 //! Times and ordinals cannot tell, because a server commits transactions in another order than they are dated and
 //! numbered. A transaction that continues runs therefore increments a counter, whose row stays locked until it commits.

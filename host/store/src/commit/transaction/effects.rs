@@ -27,7 +27,7 @@ pub(crate) struct Effects {
     /// The effects of steps, each with its locked run.
     pub(crate) steps: Vec<(WorkItemId, Effect)>,
     /// For each run that has a step on its pack's stored records, the apps that the pack uses. The step is refused if
-    /// the tenant has since replaced the account under which the run began (APP-26).
+    /// the tenant has since replaced the account under which the run began.
     pub(crate) pack_apps: HashMap<WorkItemId, Vec<CredentialName>>,
     /// Signals whose Events have been inserted.
     pub(crate) signals: Vec<NewSignal>,

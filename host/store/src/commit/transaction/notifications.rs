@@ -48,7 +48,7 @@ impl PendingNotifications {
 
 /// Derives the ID of a notification from a text that only its change has.
 ///
-/// The same change thus always gets the same ID, by which the receiver can recognize a duplicate (NTF-1).
+/// The same change thus always gets the same ID, by which the receiver can recognize a duplicate.
 pub(crate) fn message_id(time: Timestamp, change: &str) -> MessageId {
     let digest = Sha256::digest(format!("notification {change}"));
     let mut entropy = [0; 10];

@@ -1,4 +1,4 @@
-//! Counts the rows and bytes that each tenant stores, which its quota limits (QUO-1). A tenant's counter is the sum of
+//! Counts the rows and bytes that each tenant stores, which its quota limits. A tenant's counter is the sum of
 //! several rows, called *stripes*, so that concurrent transactions do not wait for the same row.
 //!
 //! Invariant: whatever inserts, resizes or deletes a counted row records the change in `Transaction::usage`, which is

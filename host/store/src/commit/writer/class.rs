@@ -1,4 +1,4 @@
-//! Write classes, which keep one kind of request from delaying another (WRK-1, WRK-2).
+//! Write classes, which keep one kind of request from delaying another.
 //!
 //! Every request to the group-commit writer has a class, which selects its queue. A flood of webhooks therefore cannot
 //! delay the renewal of a lease, for example.

@@ -43,8 +43,8 @@ impl Connector {
                 Ok(conn)
             }
             Connector::Server(server, class, sequences) => {
-                // Storing webhooks is specified to keep the engine's default level, which is `REPEATABLE READ` on MySQL
-                // (MAT-7). All other writes lock or compare-and-swap their rows, and need to see the latest commits.
+                // Storing webhooks is specified to keep the engine's default level, which is `REPEATABLE READ` on
+                // MySQL. All other writes lock or compare-and-swap their rows, and need to see the latest commits.
                 let isolation =
                     if *class == WriteClass::Intake { Isolation::Snapshot } else { Isolation::ReadCommitted };
                 let database = Database::Server(server.connect(isolation).await?);

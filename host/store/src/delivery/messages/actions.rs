@@ -9,7 +9,7 @@
 //!   uncertain and can always be retried.
 //! - An action is handed off as exactly one WorkItem. The compare-and-swap on the message ensures this, backed by a
 //!   unique index.
-//! - An action has the generation that emitted it, until an activation or a drain moves it (GEN-1).
+//! - An action has the generation that emitted it, until an activation or a drain moves it.
 //! - Its WorkItem joins the ordering lane of its Event's source, where no later event can supersede it.
 
 use std::collections::{BTreeMap, HashMap};
@@ -140,7 +140,7 @@ pub(crate) async fn hand_off(
     let mut cancelled = Vec::new();
     for action in &actions {
         if action.owner().is_some_and(|owner| ended.contains(&owner)) {
-            // The run of a cancelled timer ends as ignored (APP-26).
+            // The run of a cancelled timer ends as ignored.
             cancelled.push(query!(timers::DELETE_BY_MESSAGE, message_id = action.id));
         } else {
             // This clears the timer's ancestry, because a cancellation must from now on find its run instead.

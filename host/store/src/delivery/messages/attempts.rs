@@ -40,7 +40,7 @@ pub struct AttemptTrace {
     /// Start of the response body, at most [`Self::RESPONSE_BYTES_MAX`] bytes.
     pub response: Bytes,
     /// Whether it was a flow's write request that timed out, or whose response was cut off. Such a write has probably
-    /// been carried out, so a run that repeats it is soon reported as stuck (HTP-5).
+    /// been carried out, so a run that repeats it is soon reported as stuck.
     pub is_unfinished_write: bool,
 }
 

@@ -13,9 +13,9 @@
 //! although its attempt seemed to fail, and the application would ignore the retry as a duplicate.
 //!
 //! Invariants:
-//! - A notification is stored by the transaction that commits its change, and its ID derives from that change (NTF-1).
+//! - A notification is stored by the transaction that commits its change, and its ID derives from that change.
 //! - Nothing here refuses a change. If the tenant has too many undelivered notifications, the new one is dropped, and
-//!   a later one says so (NTF-4).
+//!   a later one says so.
 //! - Only runs and connections cause notifications, so one never causes another.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +55,7 @@ const DROP_PERIOD_MS: i64 = 60_000;
 const DROP_REPORT_DELAY: Duration = Duration::from_secs(120);
 
 /// Selects a [`Subject`]. `started_by` comes from the first WorkItem of the run, which retention keeps for as long as
-/// any other (RET-6). That one may be a replay, so the origin is read from the original WorkItem of its Event. That
+/// any other. That one may be a replay, so the origin is read from the original WorkItem of its Event. That
 /// WorkItem's ordinal is always its Event's times 16, plus 1. The first WorkItem of a timer's run has another work type
 /// than `{connector_event}`, and so yields no origin.
 const SUBJECTS: &str = "
@@ -113,7 +113,7 @@ impl Subject {
         }
     }
 
-    /// Returns the notification that the end of this WorkItem deserves, if any (NTF-2).
+    /// Returns the notification that the end of this WorkItem deserves, if any.
     fn into_ending(self) -> Option<(MessageId, Notification)> {
         let timestamp = self.finished_at?;
         // If the database loses this commit, as in a failover, and the run ends in the same way again, it gets the same

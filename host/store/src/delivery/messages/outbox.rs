@@ -89,12 +89,12 @@ pub(crate) async fn emit(
             if emitted.admitted_in.is_some() {
                 // A queue serves the steps of older runs first, by ranking each as if it had been due `head_start`
                 // earlier. The due time has just been reset, so the time spent on the direct attempt is added to keep
-                // the step's rank (STP-16).
+                // the step's rank.
                 emitted.message.head_start += emitted.message.due_at.since(emitted.now);
             }
             // `queued_at` lets the watchdog notice a wait that was computed from a clock which was ahead, and shorten
             // it. That is allowed for the delay of a request, which is the backoff of its retry. A sleep is the flow's
-            // own choice, and must never end early (SLP-1).
+            // own choice, and must never end early.
             let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
             queued_at = (delay.is_zero() || is_backoff).then_some(time.now);
         }

@@ -1,5 +1,4 @@
-//! Finds the messages that wait for a retry because a destination rejected their credential, and makes them due
-//! (CRD-23).
+//! Finds the messages that wait for a retry because a destination rejected their credential, and makes them due.
 //!
 //! Such a message stores the fingerprint of the rejected credential. The host that owns its shard compares that with
 //! the credential's current fingerprint. If the credential has been replaced, it retries the message at once instead of

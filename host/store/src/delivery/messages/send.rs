@@ -10,8 +10,8 @@
 //! forget it while its message is still scheduled.
 //!
 //! Invariants:
-//! - A request is stored completely or not at all, and its messages keep their order (SND-1).
-//! - An idempotency key is stored and deleted with its messages (SND-2). If two transactions use the same new key, the
+//! - A request is stored completely or not at all, and its messages keep their order.
+//! - An idempotency key is stored and deleted with its messages. If two transactions use the same new key, the
 //!   unique index fails one of them, and its retry finds the other's messages.
 
 use std::collections::{BTreeSet, HashMap};
@@ -188,7 +188,7 @@ impl SendState {
             Sender::Tenant => Some(tx.tenants.quota(&request.tenant)),
             Sender::Host => None,
         };
-        // A message that its sender has not bound must not go to a connection by chance (APP-24).
+        // A message that its sender has not bound must not go to a connection by chance.
         let current = tx.authority.accounts(&request.tenant);
         for item in &mut request.items {
             item.accounts = std::mem::take(&mut item.accounts).completed(current);

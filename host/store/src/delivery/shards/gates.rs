@@ -90,7 +90,7 @@ pub enum GateOutcome {
 pub struct Backoff {
     /// The endpoint that pauses.
     pub endpoint: EndpointName,
-    /// When it was asked for. If this is in the future, the clock was ahead then, and the pause is void (TL-12).
+    /// When it was asked for. If this is in the future, the clock was ahead then, and the pause is void.
     pub started_at: Timestamp,
     /// When requests may be sent again.
     pub ends_at: Timestamp,

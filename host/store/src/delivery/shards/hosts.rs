@@ -188,7 +188,7 @@ fn parse_blocked_lanes(json: Option<&str>) -> Vec<BlockedLane> {
     json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
 }
 
-/// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just jumped (TL-14). It
+/// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just jumped. It
 /// has no earlier reading of its own to compare with, and would otherwise trust a time that the running hosts do not.
 pub(crate) async fn inherit_clock_jump(
     connection: &mut Connection<'_>,

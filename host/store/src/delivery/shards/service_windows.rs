@@ -1,5 +1,4 @@
-//! Stores service windows: measurements of how long Destination Lanes with due messages had to wait to be served
-//! (DRR-3).
+//! Stores service windows: measurements of how long Destination Lanes with due messages had to wait to be served.
 //!
 //! The owner of a shard records, for each period, the longest waits and the host's load. Operators read the worst
 //! windows.

@@ -1,4 +1,4 @@
-//! Stores the [`WriteGuard`]s, so that all hosts share one bound on the writes that an outage leaves held (LAN-10).
+//! Stores the [`WriteGuard`]s, so that all hosts share one bound on the writes that an outage leaves held.
 //!
 //! A guard is a bucket of lost writes, and has a row in `rate_bucket`. Only a server that has lost a write since its
 //! last success has one. Hosts cache the guards together with the gates, and every change takes the lock on the gates'

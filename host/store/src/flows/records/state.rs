@@ -1,4 +1,4 @@
-//! Reads and writes the state of a source, which can have a row in each scope that a run sees (APP-26).
+//! Reads and writes the state of a source, which can have a row in each scope that a run sees.
 //!
 //! A state needs no lock beyond that of its rows, because the runs of a source execute one after another.
 

@@ -1,4 +1,4 @@
-//! Carries out a step on shared records, in the transaction that stores the step (REC-1, REC-3).
+//! Carries out a step on shared records, in the transaction that stores the step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -133,7 +133,7 @@ impl StepOnRecords<'_> {
     }
 
     /// Returns the scopes whose writes are ordered with this step's, and the tenant's accounts if they matter. Returns
-    /// `None` if the connection of the run or of the step may no longer use records (APP-26).
+    /// `None` if the connection of the run or of the step may no longer use records.
     async fn household(&self, tx: &mut Transaction<'_>) -> Result<Option<(Vec<StorageScope>, Accounts)>, SqlError> {
         let owner = self.accounts.owner.as_ref();
         let own_scope = self.own_scope();

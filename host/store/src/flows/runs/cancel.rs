@@ -1,4 +1,4 @@
-//! Cancels individual runs (CAN-1, CAN-2). `runs` calls this for an operator's request, and `descendants` for the
+//! Cancels individual runs. `runs` calls this for an operator's request, and `descendants` for the
 //! children.
 //!
 //! A run that has started steps gets the chance to *compensate*, that is, to undo them. It is made ready, and its epoch

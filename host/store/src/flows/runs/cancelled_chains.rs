@@ -1,8 +1,8 @@
 //! Remembers that a chain was cancelled, so that replaying a failed run or resending a failed message does not bring
-//! its work back by accident (CAN-5).
+//! its work back by accident.
 //!
 //! A cancellation changes only unfinished runs, so a run that had failed before shows no trace of it. The mark is
-//! therefore on the chain's first run, which is kept as long as any later run or failed descendant (RET-6).
+//! therefore on the chain's first run, which is kept as long as any later run or failed descendant.
 //!
 //! The mark also concerns the chain's descendants, the runs that it has started directly or through others. An ordinary
 //! cancellation lets a flow compensate, and spares the children that it starts for that. A *forced* one stops those

@@ -1,4 +1,4 @@
-//! Starts child runs, and reports their ends to their parents (CHD-1).
+//! Starts child runs, and reports their ends to their parents.
 //!
 //! `runs` calls this in the transaction that stores the parent's step. It also starts successors. The number of a
 //! family's descendants is limited here.
@@ -271,7 +271,7 @@ async fn resume(
 }
 
 /// Starts the successors of runs that have just ended. Each takes its predecessor's place in the ordering lanes, which
-/// must be locked (CHD-4).
+/// must be locked.
 async fn start_successors(
     tx: &mut Transaction<'_>,
     successors: Vec<NewChild<'_>>,
@@ -378,7 +378,7 @@ impl Child {
 }
 
 row_struct! {
-    /// What a run counts for its descendants (CHD-2).
+    /// What a run counts for its descendants.
     #[derive(Default)]
     struct Counts {
         /// If it is the root of a [`Lineage`](forebay_core::model::lineage::Lineage), the children that it and its

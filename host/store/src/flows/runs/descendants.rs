@@ -1,4 +1,4 @@
-//! Counts and cancels the unfinished descendants of a chain (CHD-2, CAN-3). A run's `shielded_depth` is the number of
+//! Counts and cancels the unfinished descendants of a chain. A run's `shielded_depth` is the number of
 //! its ancestors for which it is part of a compensation, and which can therefore cancel it only by force.
 //!
 //! An ordinary cancellation is only requested of a run that has something to undo, which then goes on in order to

@@ -106,7 +106,7 @@ impl Runs<'_> {
         self.store.query_optional(query!(ORIGINAL_RUN, event)).await
     }
 
-    /// Returns the WorkItem that a request to replay each of `ids` refers to (RUN-5). The ID of a chain stands for the
+    /// Returns the WorkItem that a request to replay each of `ids` refers to. The ID of a chain stands for the
     /// part of it that has failed. The ID of a later WorkItem stands for that item itself.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Gives signals to the steps that wait for them (SIG-1).
+//! Gives signals to the steps that wait for them.
 //!
 //! A *signal* ends one *wait*, a step that has the same *address*: tenant, pack, name and key. Either may come first.
 //! `runs` adds the new ones of a transaction to a [`Rendezvous`], which pairs them in order of arrival. On a server,
@@ -7,11 +7,11 @@
 //! A signal is an Event whose WorkItem is done from the start, so it is deduplicated, counted, retained and erased like any
 //! other, and never waits in a lane. `signal_event` queues the signals of each address, and `signal_wait` its waits.
 //!
-//! A run receives only the signals that it [hears](AccountStamp::hears) (APP-27). The signals and waits of an address
+//! A run receives only the signals that it [hears](AccountStamp::hears). The signals and waits of an address
 //! are therefore divided into [`Queue`]s by their owners, and each new one reads only those that can have its partner.
 //!
 //! A signal *expires* after [`SIGNAL_LIFETIME`], so that a stray one does not answer a much later run. A run that began
-//! before then still receives it, however late it comes to its wait (SIG-2). It can only do so as it begins to wait.
+//! before then still receives it, however late it comes to its wait. It can only do so as it begins to wait.
 //!
 //! Without the stripe, two hosts could each miss the other's uncommitted row. Signals are written in the class
 //! `finish`, because the snapshot of an intake transaction would miss that row even with the lock.
@@ -329,8 +329,7 @@ impl Rendezvous {
     /// Gives each signal of each address, in order, to the first wait that hears it, and ends those steps.
     pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
         lock(tx, self.addresses.keys().copied());
-        // No wait times out while its run is held after a rewind, so that a signal that was lost can still be resent
-        // (REW-8, REW-10).
+        // No wait times out while its run is held after a rewind, so that a signal that was lost can still be resent.
         let is_on_hold = tx.tenants.is_on_hold();
         let restored = tx.tenants.restored_work();
         let is_in_time = |wait: &QueuedWait| {
@@ -532,7 +531,7 @@ pub(crate) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Add
 
 /// Expires up to `limit` signals of a connection that has been refused, and returns how many it found.
 ///
-/// Its number passes to the next account, whose runs would hear them (APP-27).
+/// Its number passes to the next account, whose runs would hear them.
 pub(crate) async fn expire_refused(
     tx: &mut Transaction<'_>,
     tenant: &TenantName,

@@ -1,4 +1,4 @@
-//! Removes the end of an unfinished run's journal, so that other code can go on from there (GEN-4).
+//! Removes the end of an unfinished run's journal, so that other code can go on from there.
 //!
 //! `queue::moves` calls this when a drain moves a run to a generation whose code matches only a prefix of the journal.
 //! The rest is the *tail*, whose work the new code does again. Unless the operator allows repeats, it is removed only

@@ -1,4 +1,4 @@
-//! Lets callers wait for the response or the end of a run (ANS-2, RUN-2).
+//! Lets callers wait for the response or the end of a run.
 //!
 //! Intake waits here if a route answers with its flow's response, and the admin API if a client asks for a run's
 //! result. What a waiter waits for is its [`Milestone`].

@@ -22,7 +22,7 @@
 //! would cause a retry, and a step whose message another transaction has locked.
 //!
 //! A run that is done also gives back the signals that its waits have consumed but its flow has not received, so that
-//! other runs can have them (SIG-3). A failed (*dead*) run keeps them, because an operator's replay takes over its
+//! other runs can have them. A failed (*dead*) run keeps them, because an operator's replay takes over its
 //! steps.
 
 use std::collections::{BTreeSet, HashMap};
@@ -155,7 +155,7 @@ impl Runs<'_> {
     }
 }
 
-/// Marks requests of locked runs as aborted, which prevents any further attempt, and begins to end them (STP-15).
+/// Marks requests of locked runs as aborted, which prevents any further attempt, and begins to end them.
 pub(super) fn abort(tx: &mut Transaction<'_>, steps: Vec<StepKey>) {
     tx.connection.buffer(steps.iter().map(|&(run, number)| query!(ABORT, run, number)));
     tx.effects.wind_downs.extend(steps.into_iter().map(|(run, number)| WindDown {

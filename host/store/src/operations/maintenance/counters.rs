@@ -79,7 +79,7 @@ const MISMATCHES: &str = "
         SELECT state, {message_kind}, 0, count(*) FROM message GROUP BY 1, 2
     ) AS messages GROUP BY 5, 6 HAVING sum(in_counter) <> sum(in_table)";
 
-/// Defines the storage usage of a tenant, which its quota limits (QUO-1), and compares it with the counters.
+/// Defines the storage usage of a tenant, which its quota limits, and compares it with the counters.
 ///
 /// The first part reads the counters, and each of the others counts one table. Some rows are treated specially:
 /// - A duplicate webhook counts only if its content differs from the Event's, because only then is it stored. A large

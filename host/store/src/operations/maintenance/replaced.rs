@@ -1,4 +1,4 @@
-//! Counts the WorkItems that a later one has *replaced* in their run, so that statistics can count runs (STA-3).
+//! Counts the WorkItems that a later one has *replaced* in their run, so that statistics can count runs.
 //!
 //! A WorkItem is replaced when its flow continues in a successor, or when it has failed and is replayed. The first kind is
 //! counted as `done` and the second as `dead`. The counts are rows of `work_item_counter` with a work type and a generation

@@ -1,4 +1,4 @@
-//! Moves a stopped deployment from SQLite to a database server, for `forebay migrate --to` (MOV-1 to MOV-4).
+//! Moves a stopped deployment from SQLite to a database server, for `forebay migrate --to`.
 //!
 //! The row in `shard_layout` decides who may use the target. It is the first row that a host creates, so either a host
 //! or a move gets an empty database. A move puts its own number there, which keeps hosts out and fences earlier moves,

@@ -63,7 +63,7 @@ pub struct RunFilter {
     pub flow: Option<RouteName>,
     /// Matches the status of the latest WorkItem. Only `Failed` and `Retrying` also match the runs of timers.
     pub status: Option<RunStatus>,
-    /// Matches the runs that are stuck on a request at this time (FND-3), including those of timers. A run is stuck if
+    /// Matches the runs that are stuck on a request at this time, including those of timers. A run is stuck if
     /// the request has been failing for a minute, or is a write that has timed out twice.
     pub stuck_at: Option<Timestamp>,
     /// Matches the most recent failure of the latest WorkItem.

@@ -10,7 +10,7 @@
 //!
 //! An Event without its original WorkItem is counted separately, as *uncovered*.
 //!
-//! The number of runs with a status equals the length of their list (STA-3). The WorkItems that are no longer the latest of
+//! The number of runs with a status equals the length of their list. The WorkItems that are no longer the latest of
 //! their runs are therefore subtracted, as are the runs of timers, which are listed only if they retry or have failed.
 
 use forebay_api::{self as api, RunStatus};

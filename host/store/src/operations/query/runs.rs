@@ -1,4 +1,4 @@
-//! Reads and searches runs for the admin API (RUN-5).
+//! Reads and searches runs for the admin API.
 //!
 //! A run has no row of its own. It is a *chain* of WorkItems, which grows when the flow continues in a successor or an
 //! operator replays it, and it is shown as the latest of them.
@@ -233,7 +233,7 @@ impl RunStart {
         self.dedup_key.starts_with(API_KEY_PREFIX) && !self.dedup_key.starts_with(CONNECTION_KEY_PREFIX)
     }
 
-    /// Returns `true` if it came from the API, for a flow that is offered there or was when the run began (ACC-15).
+    /// Returns `true` if it came from the API, for a flow that is offered there or was when the run began.
     pub fn is_offered_flow(&self, offers: &[Arc<Offer>]) -> bool {
         self.is_from_api() && offers.iter().any(|offer| self.falls_under(offer) && offer.flows.contains(&self.flow))
     }

@@ -1,5 +1,4 @@
-//! The search behind the lists of Events, runs, messages and audit entries: any combination of filters, newest first
-//! (FND-1).
+//! The search behind the lists of Events, runs, messages and audit entries: any combination of filters, newest first.
 //!
 //! Each filter has a [`Source`]: an index that lists the rows which may match it. A search reads the next few entries of
 //! every source, and loads the rows of the one that reaches furthest back, which is the most selective there. All filters

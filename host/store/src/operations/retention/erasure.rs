@@ -1,4 +1,4 @@
-//! Erases the data of deleted tenants, one page per transaction (TEN-6). Small tenants share pages.
+//! Erases the data of deleted tenants, one page per transaction. Small tenants share pages.
 //!
 //! A deleted tenant accepts no new input (see `commit::transaction::authority`). Each stage then removes the only
 //! source of new rows for the later ones:
@@ -8,7 +8,7 @@
 //! 3. The steps of long journals, parked events, ordering lanes, records and blobs. Blobs are only discarded here, and the
 //!    last stage waits until their objects have been deleted.
 //! 4. The small tables, the resources and the tenant itself, atomically. On SQLite, the tenant stays until the rest has
-//!    left the database's files too (ERA-6).
+//!    left the database's files too.
 //!
 //! A shard's owner sends its messages from a local index, which it updates from the shard's feed. A message's row must
 //! therefore outlast its end for a moment, or the owner would miss that change.
@@ -443,7 +443,7 @@ fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
     let connection = &mut tx.connection;
     let each = || tenants.iter();
     // The notifications about a tenant outlast it, but their backoffs and service windows do not. A notifier's gate
-    // stays, because only an operator can set or open it (NTF-3).
+    // stays, because only an operator can set or open it.
     let notifiers = Vec::from_iter(each().map(TenantName::notifier));
     let senders = || each().chain(&notifiers);
     connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));

@@ -1,4 +1,4 @@
-//! Deletes the generations that nothing needs any more, and the packs that have been removed (RET-9). The supervisor's
+//! Deletes the generations that nothing needs any more, and the packs that have been removed. The supervisor's
 //! retention task calls this once per pass.
 //!
 //! ```text
@@ -13,7 +13,7 @@
 //! A *staged* generation has been installed but not activated, and a *retired* one is no longer active.
 //!
 //! Only a pack's generations show that it has moved a scope of business keys to a SQL destination of another name, and
-//! other packs may still spend those keys under the former one (DST-9). One generation with each name therefore stays.
+//! other packs may still spend those keys under the former one. One generation with each name therefore stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -55,7 +55,7 @@ pub(super) const BY_PARENT: &str = "
         journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_of = :parent FOR UPDATE OF work_item";
 
-/// Selects the finished runs that others still need (RET-6):
+/// Selects the finished runs that others still need:
 ///
 /// 1. The first run of a chain that has later runs. It has the chain's ID and start key.
 /// 2. The first and last runs of a child. Without them, a replay of its parent would start the child again. A

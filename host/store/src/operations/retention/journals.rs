@@ -1,4 +1,4 @@
-//! Prunes the journals of successful runs, long before the runs themselves are deleted (RET-7).
+//! Prunes the journals of successful runs, long before the runs themselves are deleted.
 //!
 //! Pruning deletes the steps, the recorded input and reads, and the log. The result and the progress stay, because
 //! callers can still ask for the run. So does the step that has its response to the webhook, which duplicates of that

@@ -1,4 +1,4 @@
-//! Deletes the ordering lanes that have no work (RET-8).
+//! Deletes the ordering lanes that have no work.
 //!
 //! A finish does not delete the ordering lane that it empties, because a busy source would then create it again for
 //! each event. Retention scans the table instead, which is cheap because it has few rows besides those in use. A

@@ -1,4 +1,4 @@
-//! Makes room in tenants' storage quotas, by pruning their oldest journals before their period has passed (QUO-6).
+//! Makes room in tenants' storage quotas, by pruning their oldest journals before their period has passed.
 //!
 //! Only the journals that retention would prune anyway give way (see `journals`), so nothing is lost that a run, a
 //! replay or a duplicate needs. The task that measures the tenants' usage normally does this ahead of time. A burst can

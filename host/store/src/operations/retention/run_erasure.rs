@@ -1,4 +1,4 @@
-//! Erases chosen runs with everything that derives from them, when a caller asks for their data to be deleted (ERA-1).
+//! Erases chosen runs with everything that derives from them, when a caller asks for their data to be deleted.
 //!
 //! The unit is a chain with its descendants. A request only cancels the selected chains and lists them in the table
 //! `erasure`. A background task on every host then repeatedly visits a page of their Events, and takes each Event
@@ -9,14 +9,14 @@
 //! 3. Its blobs are discarded, and its messages deleted once their shards have dropped them.
 //! 4. It is replaced with a tombstone (see `queue::erased`), its `copies` in the journals of other runs are erased,
 //!    and its empty ordering lanes are deleted.
-//! 5. On SQLite, the WAL is emptied, which is the last place where its rows are (ERA-6).
+//! 5. On SQLite, the WAL is emptied, which is the last place where its rows are.
 //!
 //! What *derives* from a run are its later executions, its children, the signals that it has sent or received, and the
 //! runs that were skipped in its favour. A shard's owner must have read that a message has ended before the row goes. A
 //! *tombstone* has keyed hashes of an Event, so that a provider's retry is still recognized as a duplicate.
 //!
 //! Invariants:
-//! - The remaining rows are the only state, so an erasure can be interrupted at any point (ERA-2).
+//! - The remaining rows are the only state, so an erasure can be interrupted at any point.
 //! - A run is deleted only by a transaction that lists what derives from it, so nothing becomes unreachable.
 //! - A row of `erasure` holds only IDs, and is deleted after the last row and object of its chain.
 

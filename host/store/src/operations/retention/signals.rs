@@ -1,4 +1,4 @@
-//! Keeps a signal that no run has consumed for as long as one may still come to its wait (SIG-2).
+//! Keeps a signal that no run has consumed for as long as one may still come to its wait.
 //!
 //! A run can take longer for that than Events are retained, for example while it is held or its tenant is suspended.
 //! Nothing tells which signals a run will wait for, so any unfinished run of the same tenant and pack keeps them, if it

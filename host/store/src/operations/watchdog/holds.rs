@@ -1,4 +1,4 @@
-//! Looks after the *held* steps, whose messages are `uncertain` until somebody resolves them (HLD-3 to HLD-5).
+//! Looks after the *held* steps, whose messages are `uncertain` until somebody resolves them.
 //!
 //! A held step is in no shard's queue, unless its lane is ordered, so no shard's owner acts on it. Every host cycles
 //! through the held messages instead. It ends the steps that have expired, reports the runs of the others, and lets the
@@ -130,7 +130,7 @@ impl Watchdog<'_> {
                 stuck.push(StuckRequest { message: message.id, run, number: step.number, cause });
             }
         }
-        // While all work is on hold, as after a restore, nothing expires or starts (REW-8).
+        // While all work is on hold, as after a restore, nothing expires or starts.
         if !self.store.tenants().directory().is_on_hold() {
             self.update_holds(changing, now).await?;
             self.let_ticks_pass(stuck.iter().map(|request| request.run).collect()).await?;

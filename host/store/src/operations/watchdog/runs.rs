@@ -36,7 +36,7 @@ const WAITING_ROWS_MAX: usize = 32;
 const DORMANT_SCOPES_MAX: usize = 1;
 /// Time for which a request must have been failing before its run counts as stuck.
 pub const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Number of timeouts of a write after which its run counts as stuck, however soon that is (HTP-5). `unfinished_writes`
+/// Number of timeouts of a write after which its run counts as stuck, however soon that is. `unfinished_writes`
 /// counts a write's attempts that have timed out or whose response was cut off.
 pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 2;
 /// Number of failing requests, and of failed runs, that are read to find the stuck runs.
@@ -169,7 +169,7 @@ row_struct! {
     }
 }
 
-/// The runs of a tenant whose requests to one destination are held or blocked, or keep failing or timing out (FND-3).
+/// The runs of a tenant whose requests to one destination are held or blocked, or keep failing or timing out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StuckRuns {
     /// Their tenant.

@@ -1,5 +1,5 @@
 //! Finds the runs that are *stuck*, because a request of theirs has long been failing or blocked, and notifies the
-//! application of each (NTF-2). `holds` does the same for the requests that are held.
+//! application of each. `holds` does the same for the requests that are held.
 //!
 //! A run becomes stuck by the passing of time, so no transaction could report it. The supervisor's `stuck_runs` task
 //! cycles through the requests in pages instead.

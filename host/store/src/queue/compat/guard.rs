@@ -1,4 +1,4 @@
-//! The predicates that keep a guarded legacy worker off Events that it must not run (OWN-6, OWN-7).
+//! The predicates that keep a guarded legacy worker off Events that it must not run.
 //!
 //! A legacy worker is *guarded* if it claims through `worker`, which applies these predicates: it then takes no Event
 //! that has a WorkItem, and none that an earlier Event of the same ordering lane must precede.
@@ -22,7 +22,7 @@ const IS_DUE: &str = "
 const IS_LEGACY_OWNED: &str = "AND event.execution_owner = 'event'";
 
 /// Neither the Event nor its source's projection has a WorkItem. A projection belongs to the pack as a whole, even
-/// after its WorkItems have finished (OWN-6).
+/// after its WorkItems have finished.
 ///
 /// With the complete schema, the mere existence of the projection's lane shows that it has had a WorkItem. Without the
 /// columns for generations, only a head of that lane counts.
@@ -69,7 +69,7 @@ pub(super) fn is_due(now: Timestamp) -> Query {
 
 /// How much of the WorkItem schema exists.
 ///
-/// The specification requires the guard to work on a database that is only partly migrated (OWN-7). Forebay's first
+/// The specification requires the guard to work on a database that is only partly migrated. Forebay's first
 /// migration already has all of it, so the stage is normally `Complete`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SchemaStage {
@@ -108,7 +108,7 @@ impl SchemaStage {
     /// Returns the ordering guard, which starts with `AND`: the Event is first in its lanes.
     ///
     /// A predecessor that was transferred to the pack has the legacy status `skipped` while it may still be running, so
-    /// the lanes must be checked as well as the earlier Events (COA-2).
+    /// the lanes must be checked as well as the earlier Events.
     pub(crate) fn is_head(self) -> Query {
         match self {
             Self::NoWorkItems => query!(IS_FIRST_EVENT),

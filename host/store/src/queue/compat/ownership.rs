@@ -186,7 +186,7 @@ pub(super) struct Finished {
     pub(super) status: LegacyStatus,
 }
 
-/// Copies legacy outcomes to their mirrors, and lets the runs behind them in their ordering lanes go ahead (OWN-5).
+/// Copies legacy outcomes to their mirrors, and lets the runs behind them in their ordering lanes go ahead.
 pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now: Timestamp) -> Result<(), SqlError> {
     if rows.is_empty() {
         return Ok(());

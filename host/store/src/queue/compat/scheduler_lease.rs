@@ -1,4 +1,4 @@
-//! One lease per pack, for older schedulers that expect to be the only one claiming its work (OWN-9). Such a scheduler
+//! One lease per pack, for older schedulers that expect to be the only one claiming its work. Such a scheduler
 //! is a custom claim service of a program that embeds Forebay. Its claims are called *unmarked*, because it has not
 //! declared them safe beside other claimers, and succeed only while the lease is live. `executor::compat` makes them.
 //!

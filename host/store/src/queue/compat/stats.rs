@@ -1,4 +1,4 @@
-//! Corrects the queue's statistics for Events that legacy workers may still run (STA-2).
+//! Corrects the queue's statistics for Events that legacy workers may still run.
 //!
 //! During a cutover, external legacy workers claim rows of `legacy_event`. The mirror of such an Event may be missing
 //! or may not show what they have done. Until the WorkItem takes over, the Event is therefore counted by its legacy

@@ -1,5 +1,5 @@
 //! The operations that the admin API offers to a legacy worker, which lists, claims and completes Events instead of
-//! WorkItems (OWN-6).
+//! WorkItems.
 //!
 //! Listing and claiming apply the predicates in [`guard`], which exclude Events that have a WorkItem. A worker keeps an
 //! Event that it has already claimed even if a backfill then gives it a WorkItem. Operations on a claimed Event therefore
@@ -91,7 +91,7 @@ pub enum LegacyScan {
 #[derive(Clone)]
 struct Claimer {
     worker: String,
-    /// Which tables and columns exist. The guard must also work on a database that is only partly migrated (OWN-7).
+    /// Which tables and columns exist. The guard must also work on a database that is only partly migrated.
     stage: SchemaStage,
     now: Timestamp,
 }
@@ -118,7 +118,7 @@ pub(crate) fn unfinished(
     select.then(query!("ORDER BY event.received_at, event.ordinal LIMIT :limit", limit))
 }
 
-/// Adds the condition that the Event is not held as restored work (REW-10).
+/// Adds the condition that the Event is not held as restored work.
 fn unless_restored(select: Query, restored: Option<RestoredWork>) -> Query {
     match restored {
         Some(restored) => select.then(query!("AND event.received_at > :noticed_at", noticed_at = restored.noticed_at)),
@@ -167,7 +167,7 @@ impl Cutovers<'_> {
     ) -> Result<Option<ClaimedEvent>, StoreError> {
         let candidates = match only {
             // A hold, such as the one after a restore of the database, stops all work until an operator releases it.
-            // That includes the work of legacy workers (REW-8).
+            // That includes the work of legacy workers.
             _ if self.store.tenants().directory().is_on_hold() => return Ok(None),
             Some(id) => vec![id],
             None => {

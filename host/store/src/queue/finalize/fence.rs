@@ -1,4 +1,4 @@
-//! Keeps the work of an account that is gone from changing state and timers (APP-26).
+//! Keeps the work of an account that is gone from changing state and timers.
 //!
 //! Such a run may hold that account's data, which must not reach the next one or outlast its erasure.
 

@@ -1,10 +1,10 @@
 //! Decides whether a run that others of its source have passed may still change the state and timers.
 //!
-//! Later ticks of a schedule pass a run whose step is held (HLD-5). If one has changed the state, the run's own change
+//! Later ticks of a schedule pass a run whose step is held. If one has changed the state, the run's own change
 //! would undo that. Otherwise it must be kept, or the next tick would do the run's work again.
 //!
 //! Connect and disconnect flows pass the other runs of their connection's source, which are usually those of their
-//! timers (APP-11). Such a run may change the state or timers only if it could also have begun after them: its state
+//! timers. Such a run may change the state or timers only if it could also have begun after them: its state
 //! is still the stored one, and its timer has been neither replaced nor cancelled.
 
 use std::collections::{BTreeSet, HashMap};

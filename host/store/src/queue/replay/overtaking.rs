@@ -1,4 +1,4 @@
-//! Finds the later runs of a source, whose writes a replay could overwrite (RPL-8).
+//! Finds the later runs of a source, whose writes a replay could overwrite.
 //!
 //! Runs are compared by their *arrival*: the position in the ordering lanes that the first execution of each was given.
 //! A successor or a replay thus counts as early as its run. A later run *overtakes* an earlier one if it has had an

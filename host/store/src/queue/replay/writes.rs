@@ -1,5 +1,5 @@
-//! Reads what a replay must know about the writes in a journal: those that it could repeat (RPL-6), and whether the run
-//! has undone them (RPL-7).
+//! Reads what a replay must know about the writes in a journal: those that it could repeat, and whether the run
+//! has undone them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -161,7 +161,7 @@ pub(super) fn cookies(headers: &HeaderMap) -> Vec<&str> {
 
 /// Returns a link's cookie as `name=value`.
 ///
-/// With the prefix `__Host-`, a sibling domain or a network attacker cannot plant it in a victim's browser (APP-3).
+/// With the prefix `__Host-`, a sibling domain or a network attacker cannot plant it in a victim's browser.
 /// Browsers accept that prefix only over HTTPS.
 pub(super) fn cookie_pair(pending: &PendingAuthorization, value: &str) -> String {
     let prefix = if is_https(pending) { "__Host-" } else { "" };

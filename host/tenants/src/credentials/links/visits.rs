@@ -1,7 +1,7 @@
 //! Serves the callback of an opened link, which a browser may request several times: by a double click, or a reload.
 //!
 //! One request at a time makes an attempt, and the others wait for its end. Once an attempt has stored a grant, every
-//! request of that browser gets its result, and nothing is sent to the provider again (APP-3).
+//! request of that browser gets its result, and nothing is sent to the provider again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Refreshes the grants that no request uses, before their refresh tokens expire (CRD-11).
+//! Refreshes the grants that no request uses, before their refresh tokens expire.
 //!
 //! A grant is refreshed halfway through the lifetime that the provider has stated for its refresh token, and at least
 //! daily, whatever the state of its tenant. An hourly scan decrypts all credentials to find those that are due. Some

@@ -66,7 +66,7 @@ impl Cursor {
 
     /// Returns what to store when the run completes, or `None` if it must first suspend: to store some of its steps, or
     /// until its requests have ended. The next run about the same object starts when this one completes, and must not
-    /// overtake those requests (STP-12).
+    /// overtake those requests.
     ///
     /// The end of the run withdraws the other steps that it has not received.
     pub fn completion(&self, context: StepContext<'_>) -> Option<(JournalUpdate, Vec<NewMessage>)> {

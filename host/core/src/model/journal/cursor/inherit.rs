@@ -1,8 +1,8 @@
 //! Decides whether a step that the guest starts is the stored one with its number.
 //!
 //! A run's own steps must match. An operator's replay may replace the steps that it has inherited, but stops where the
-//! journal would then no longer describe what has happened outside: at a write that it would forget (RPL-6), or at a
-//! compensation that has undone a write which it reuses (RPL-7).
+//! journal would then no longer describe what has happened outside: at a write that it would forget, or at a
+//! compensation that has undone a write which it reuses.
 //!
 //! Reusing only the steps before the first failure would be too little. A flow may get a 404, create the resource and
 //! fail later, and repeating the lookup would take another branch. Checking each new request against the discarded
@@ -42,7 +42,7 @@ impl Cursor {
         (may_match && entry.kind == operation.kind() && entry.digest != operation.digest()).then_some(entry.number)
     }
 
-    /// Returns `true` if `new` counts as the `stored` operation although their digests differ (STP-18).
+    /// Returns `true` if `new` counts as the `stored` operation although their digests differ.
     ///
     /// Headers that only describe the client or the attempt may always differ. Below `same_writes_below`, an operator
     /// has also allowed other headers, the query and the body to differ.
@@ -90,7 +90,7 @@ impl Cursor {
     }
 
     /// Returns an inherited write that the flow has changed or not come to, and that suspending would therefore forget.
-    /// Whatever the flow does later could repeat it (RPL-6).
+    /// Whatever the flow does later could repeat it.
     pub fn forgotten_write(&self) -> Option<u32> {
         let Origin::Inherited { last_write: Some(last), .. } = self.origin else { return None };
         let unreached = self.ahead.iter().find(|entry| entry.has_written()).map(|entry| entry.number);
@@ -100,7 +100,7 @@ impl Cursor {
     }
 
     /// Returns an inherited step of a compensation that the flow has left out, although it relies on an earlier write
-    /// which that step may have undone. No permission to repeat writes makes this safe (RPL-7).
+    /// which that step may have undone. No permission to repeat writes makes this safe.
     pub fn skipped_compensation(&self) -> Option<u32> {
         if self.origin == Origin::Own || !self.reuse.has_met_write || self.reuse.is_compensating {
             return None;

@@ -1,4 +1,4 @@
-//! The limits on a run's steps: their number, their size and their age (STP-6).
+//! The limits on a run's steps: their number, their size and their age.
 
 use super::{Cursor, Origin};
 use crate::model::failure::{Failure, FailureClass};

@@ -193,7 +193,7 @@ impl Cursor {
     /// Returns the guest's timer, or else the requests whose attempts must be checked first.
     fn start_timer(&self, delay: Duration, now: Timestamp) -> Result<Timer, Vec<u32>> {
         if self.unsent.iter().any(Unsent::will_be_sent) {
-            // A request that is not stored yet is not in flight, so the timer stands still (SLP-2).
+            // A request that is not stored yet is not in flight, so the timer stands still.
             return Ok(self.clock.timer(delay, Some(NOT_IN_FLIGHT), now));
         }
         if let Some(sent_at) = self.clock.outstanding_sent_at {

@@ -133,7 +133,7 @@ impl Cursor {
         self.started += 1;
         self.settle();
         // The successor's ID, and so its idempotency keys, derive from this identity. They must stay the same if the
-        // database loses its latest commits and the run passes another input the second time (STP-14). A run has only
+        // database loses its latest commits and the run passes another input the second time. A run has only
         // one successor, so no digest is needed to tell it from others.
         let identity = if operation.kind() == StepKind::Continue { [0; 32] } else { digest };
         Ok(self.occurrences.add(identity))
@@ -151,7 +151,7 @@ impl Cursor {
         pending.map(|unsent| (unsent.started_after, &unsent.operation))
     }
 
-    /// Keeps the new steps from repeating the `writes` of another run (HLD-5). A request is marked, so that the
+    /// Keeps the new steps from repeating the `writes` of another run. A request is marked, so that the
     /// publisher sends it only if that is safe. Any other step is refused, and so is a request that is known to be unsafe.
     pub fn withhold(&mut self, writes: &BTreeSet<WriteIdentity>, is_unsafe: impl Fn(&StepRequest) -> bool) {
         for unsent in &mut self.unsent {

@@ -1,7 +1,7 @@
 //! The steps that a guest no longer waits for.
 //!
 //! A withdrawn sleep, wait or call ends at once. An aborted request stays open until it has ended, because it may be
-//! in flight and the run must not end before it (STP-15).
+//! in flight and the run must not end before it.
 
 use super::Cursor;
 use crate::model::journal::Effect;

@@ -11,7 +11,7 @@ use super::entry::{Change, Entry, StepEnd};
 use crate::delivery::messages::{CancelOutcome, RedriveOutcome, RescheduleOutcome, ResolveOutcome, sequencer};
 
 impl MessageSet<'_> {
-    /// Returns `true` for the timer of a sleep, a wait or a call. No operator may make it end early (SLP-1).
+    /// Returns `true` for the timer of a sleep, a wait or a call. No operator may make it end early.
     pub(in crate::delivery::messages) fn is_step_timer(&self, id: MessageId) -> bool {
         self.entries.get(&id).and_then(|entry| entry.step).is_some_and(|(tag, _)| tag.is_timer)
     }
@@ -64,7 +64,7 @@ impl MessageSet<'_> {
     pub(crate) fn release(&mut self, id: MessageId) {
         if let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.awaits_release) {
             entry.awaits_release = false;
-            // The lifetime of an idempotency key still counts from the attempt that may have used it (HTP-5).
+            // The lifetime of an idempotency key still counts from the attempt that may have used it.
             entry.failing_since = entry.uncertain_since;
             entry.mark_resequenced();
         }

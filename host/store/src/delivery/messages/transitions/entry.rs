@@ -54,10 +54,10 @@ pub(super) struct Entry {
     /// The value of `logged_attempts` as loaded.
     pub(super) logged_before: u32,
     /// The time from which a host computed the present wait, unless the sender chose it. If this is in the future, the
-    /// clock was ahead then, and the watchdog ends the wait (TL-12).
+    /// clock was ahead then, and the watchdog ends the wait.
     pub(super) queued_at: Option<Timestamp>,
     /// The time from which the due time was computed as a delay. `None` if the sender named a point in time, which an
-    /// accepted clock jump must not shift (TL-15).
+    /// accepted clock jump must not shift.
     pub(super) delayed_at: Option<Timestamp>,
     /// The start of the first attempt that failed, and of the first whose outcome is unknown.
     pub(super) failing_since: Option<Timestamp>,

@@ -120,7 +120,7 @@ impl MessageSet<'_> {
         }
         // Steps are normally queued in a shard of their run's host, but a configured limit is enforced by each shard
         // alone. If the destination has been given one since the step was queued, each shard would use all of it. So
-        // the step moves to its lane's *home* shard, the one that enforces the limit (STP-17).
+        // the step moves to its lane's *home* shard, the one that enforces the limit.
         if is_current
             && entry.step.is_some()
             && let Some(home) =
@@ -196,7 +196,7 @@ impl MessageSet<'_> {
                 entry.uncertain_since.get_or_insert(started_at);
             }
             // The log can be a hundred times as large as its message, so a tenant that is far over its quota gets only
-            // its first entry (QUO-4).
+            // its first entry.
             if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
                 return true;
             }
@@ -234,7 +234,7 @@ impl MessageSet<'_> {
     }
 }
 
-/// Converts the times of an attempt that began before a clock jump was accepted (TL-15).
+/// Converts the times of an attempt that began before a clock jump was accepted.
 fn in_present_time(mut outcome: OutcomeRecord, latest_jump: Option<LatestJump>) -> OutcomeRecord {
     let correction = LatestJump::correction(latest_jump, outcome.ended_at);
     outcome.ended_at = outcome.ended_at.shifted(correction);

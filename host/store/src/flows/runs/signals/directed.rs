@@ -1,4 +1,4 @@
-//! Gives a signal to the one execution that it names, or to none (SIG-5).
+//! Gives a signal to the one execution that it names, or to none.
 //!
 //! Such a signal is stored under an address that no wait has, so it is in no queue, even after its wait is withdrawn.
 //! It needs no stripe: the lock on the run decides between it and the other signals for that wait.

@@ -1,4 +1,4 @@
-//! Keeps a run at one position while a caller pages through a list, although it may continue meanwhile (RUN-7).
+//! Keeps a run at one position while a caller pages through a list, although it may continue meanwhile.
 //!
 //! The cursor has the counters of `transaction::continuations` as of the first page. All pages ignore the continuations
 //! with higher numbers: such a run is listed at the Event of the predecessor, and not at that of the successor.

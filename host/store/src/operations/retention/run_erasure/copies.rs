@@ -1,4 +1,4 @@
-//! Erases the *copies* of an erased Event in the journals of runs that stay (ERA-1).
+//! Erases the *copies* of an erased Event in the journals of runs that stay.
 //!
 //! A *holder* is a run that has such a copy: a parent has its child's input and outcome, and the sender and the receiver
 //! of a signal have its key and body. A holder's replays have inherited those steps.

@@ -72,7 +72,7 @@ const SENT_SIGNALS: &str = "
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}";
 
 /// On a coalescing route only the latest event of a source is executed, and it supersedes the waiting ones. Those never
-/// ran and so got no tags, which means that an erasure by tag finds them only through this link (ERA-4).
+/// ran and so got no tags, which means that an erasure by tag finds them only through this link.
 const SUPERSEDED: &str = "
     SELECT id AS chain_id, tenant, ancestry
     FROM {batch} {join} work_item {indexed_by:work_item_superseded} ON superseded_by = :run";

@@ -1,4 +1,4 @@
-//! Tells a caller what an erasure of runs would delete and what it would leave, without changing anything (ERA-4).
+//! Tells a caller what an erasure of runs would delete and what it would leave, without changing anything.
 //!
 //! It follows the same links as the erasure itself (see `family`): to a run's later executions, its children, and the
 //! signals that it has sent or received. Every search is bounded, and the report says so if one was truncated.
