@@ -17,6 +17,7 @@ use sqlx::{AssertSqlSafe, Executor as _};
 pub use super::request::CommitError;
 use crate::dialect::Engine;
 use crate::error::SqlError;
+use crate::file_writer::FileWriter;
 use crate::query;
 use crate::query::Query;
 use crate::request::{Command, Output, Response};
@@ -51,6 +52,7 @@ enum Target<'c> {
     /// A pooled connection has a flag that is set during each request. If the request is cancelled, the driver's thread
     /// carries on with it, and the flag stays set to tell the pool so.
     Sqlite(&'c mut SqliteConnection, Option<&'c mut bool>),
+    Writer(&'c mut FileWriter),
     Server(&'c mut Session),
 }
 
@@ -63,6 +65,10 @@ impl<'c> Connection<'c> {
     /// Wraps an SQLite connection of the read pool.
     pub(crate) fn pooled(connection: &'c mut SqliteConnection, is_busy: &'c mut bool) -> Self {
         Self::new(Target::Sqlite(connection, Some(is_busy)))
+    }
+
+    pub(crate) fn writer(writer: &'c mut FileWriter) -> Self {
+        Self::new(Target::Writer(writer))
     }
 
     fn new(target: Target<'c>) -> Self {
@@ -90,7 +96,7 @@ impl Connection<'_> {
     /// Returns the engine behind this connection.
     pub fn engine(&self) -> Engine {
         match &self.target {
-            Target::Sqlite(..) => Engine::Sqlite,
+            Target::Sqlite(..) | Target::Writer(_) => Engine::Sqlite,
             Target::Server(session) => session.engine(),
         }
     }
@@ -104,6 +110,7 @@ impl Connection<'_> {
         assert!(self.buffered.is_empty(), "cannot reborrow a connection with buffered writes");
         match &mut self.target {
             Target::Sqlite(connection, is_busy) => Connection::new(Target::Sqlite(connection, is_busy.as_deref_mut())),
+            Target::Writer(writer) => writer.connection(),
             Target::Server(session) => session.connection(),
         }
     }
@@ -111,7 +118,7 @@ impl Connection<'_> {
     /// Begins a transaction with the next request.
     pub fn begin(&mut self) {
         match &mut self.target {
-            Target::Sqlite(..) => self.buffered.insert(0, Command::Begin),
+            Target::Sqlite(..) | Target::Writer(_) => self.buffered.insert(0, Command::Begin),
             Target::Server(session) => session.begin(),
         }
     }
@@ -137,10 +144,10 @@ impl Connection<'_> {
         let unsent = std::mem::take(&mut self.buffered);
         self.opening = None;
         match &mut self.target {
-            // `BEGIN` was never sent, so there is nothing to roll back.
-            Target::Sqlite(..) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
-            Target::Sqlite(..) => self.execute_raw("ROLLBACK").await,
             Target::Server(session) => session.rollback().await,
+            // `BEGIN` was never sent, so there is nothing to roll back.
+            _ if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
+            _ => self.execute_raw("ROLLBACK").await,
         }
     }
 
@@ -273,6 +280,7 @@ impl Connection<'_> {
             Target::Sqlite(connection, is_busy) => {
                 Ok(request(is_busy, connection.execute(sqlx::raw_sql(sql))).await.map(drop)?)
             }
+            Target::Writer(writer) => env::threaded(async { writer.execute_raw(sql) }).await,
             Target::Server(session) => session.execute_raw(sql.to_owned()).await,
         }
     }
@@ -281,7 +289,7 @@ impl Connection<'_> {
     /// nothing on SQLite.
     pub(crate) async fn execute_on_server(&mut self, sql: String) -> Result<(), SqlError> {
         match &mut self.target {
-            Target::Sqlite(..) => Ok(()),
+            Target::Sqlite(..) | Target::Writer(_) => Ok(()),
             Target::Server(session) => session.execute_raw(sql).await,
         }
     }
@@ -291,7 +299,7 @@ impl Connection<'_> {
     /// manage transactions with raw SQL, such as migrations.
     pub(crate) async fn claim_writer_node(&mut self) -> Result<(), SqlError> {
         match &mut self.target {
-            Target::Sqlite(..) => Ok(()),
+            Target::Sqlite(..) | Target::Writer(_) => Ok(()),
             Target::Server(session) => session.claim_writer_node().await,
         }
     }
@@ -299,7 +307,7 @@ impl Connection<'_> {
     /// Opens another session on the same server, or returns `None` on SQLite.
     pub(crate) async fn open_another(&mut self) -> Result<Option<Session>, SqlError> {
         match &mut self.target {
-            Target::Sqlite(..) => Ok(None),
+            Target::Sqlite(..) | Target::Writer(_) => Ok(None),
             Target::Server(session) => session.open_another().await.map(Some),
         }
     }
@@ -319,7 +327,9 @@ impl Connection<'_> {
                 sent.extend(all.iter().map(|command| command.text().to_owned()));
             }
             let mut outputs = match &mut self.target {
-                Target::Sqlite(connection, is_busy) => request(is_busy, Box::pin(run_sqlite(connection, all))).await?,
+                Target::Sqlite(connection, is_busy) => request(is_busy, Box::pin(run_sqlite(connection, &all))).await?,
+                // In a simulation, `threaded` lets other tasks run before and after, as they do beside the writer's thread.
+                Target::Writer(writer) => env::threaded(async { writer.run(&all) }).await?,
                 Target::Server(session) => session.run(all).await?,
             };
             if let Some(position) = opening {
@@ -364,15 +374,12 @@ async fn request<T>(is_busy: &mut Option<&mut bool>, response: BoxFuture<'_, T>)
 /// The driver caches a script by its whole text. A *batched* statement, into which several queries have been merged,
 /// has a different text for each size. Such statements therefore go one per script: their combinations of sizes would
 /// rarely repeat, and preparing one costs more than executing it.
-async fn run_sqlite(
-    connection: &mut SqliteConnection,
-    mut commands: Vec<Command<'_>>,
-) -> Result<Vec<Output>, CommitError> {
+async fn run_sqlite(connection: &mut SqliteConnection, commands: &[Command<'_>]) -> Result<Vec<Output>, CommitError> {
     let mut outputs = Vec::with_capacity(commands.len());
     while outputs.len() < commands.len() {
-        let rest = &mut commands[outputs.len()..];
+        let rest = &commands[outputs.len()..];
         let count = 1 + rest.windows(2).take(SQLITE_SCRIPT_MAX - 1).take_while(|pair| can_share_script(pair)).count();
-        outputs.extend(run_script(connection, &mut rest[..count]).await?);
+        outputs.extend(run_script(connection, &rest[..count]).await?);
     }
     Ok(outputs)
 }
@@ -384,13 +391,10 @@ fn can_share_script(pair: &[Command<'_>]) -> bool {
 }
 
 /// Sends `commands` to the driver thread as one list of prepared statements.
-async fn run_script(
-    connection: &mut SqliteConnection,
-    commands: &mut [Command<'_>],
-) -> Result<Vec<Output>, CommitError> {
+async fn run_script(connection: &mut SqliteConnection, commands: &[Command<'_>]) -> Result<Vec<Output>, CommitError> {
     let mut sql = String::new();
     let mut arguments = SqliteArguments::default();
-    commands.iter_mut().for_each(|command| command.prepare(&mut sql, &mut arguments));
+    commands.iter().for_each(|command| command.prepare(&mut sql, &mut arguments));
     let stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), arguments));
     Response::read(stream, SqliteQueryResult::rows_affected, Row::Sqlite).await.into_outputs(Engine::Sqlite, commands)
 }

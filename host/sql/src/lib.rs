@@ -95,6 +95,7 @@ pub mod witness;
 pub mod backup;
 pub mod file_identity;
 mod file_pool;
+pub mod file_writer;
 pub mod schema;
 mod scrub;
 pub mod sync_failure;

@@ -9,8 +9,6 @@ use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use sqlx::sqlite::SqliteArguments;
-
 use crate::dialect::{Engine, Lock};
 use crate::postgres::types::Parameters;
 use crate::translate::{Execution, Gap, Template, translate};
@@ -49,21 +47,14 @@ struct Translations {
     mysql: Template,
     postgres: Template,
     prepared: [OnceLock<Prepared>; SQLITE_SIZES],
+    sqlite_columns: OnceLock<Arc<[Box<str>]>>,
 }
 
 /// The SQLite statement for one batch size.
 struct Prepared {
     sql: String,
-    /// One entry for each `?`, in order.
-    bindings: Vec<Binding>,
-}
-
-/// The value for one `?` of a SQLite statement.
-struct Binding {
-    /// The position among the query's values.
-    index: usize,
-    /// Whether a later `?` needs the same value, which then has to be cloned instead of moved.
-    is_used_later: bool,
+    /// For each `?`, its position among the query's values.
+    bindings: Vec<usize>,
 }
 
 impl Sql {
@@ -89,7 +80,13 @@ impl Sql {
         self.translations.get_or_init(|| {
             let [sqlite, mysql, postgres] = [Engine::Sqlite, Engine::MYSQL_BASIC, Engine::Postgres]
                 .map(|engine| translate(engine, &self.text, &self.names));
-            Box::new(Translations { sqlite, mysql, postgres, prepared: Default::default() })
+            Box::new(Translations {
+                sqlite,
+                mysql,
+                postgres,
+                prepared: Default::default(),
+                sqlite_columns: OnceLock::new(),
+            })
         })
     }
 
@@ -102,13 +99,8 @@ impl Sql {
             let execution = Execution { engine: Engine::Sqlite, rows, lock: None };
             translations.sqlite.render(&mut sql, execution, &mut |sql, gap| {
                 sql.push('?');
-                bindings.push(Binding { index: gap.first_value(self.names.len()), is_used_later: false });
+                bindings.push(gap.first_value(self.names.len()));
             });
-            let mut is_used = vec![false; rows * self.names.len()];
-            for binding in bindings.iter_mut().rev() {
-                binding.is_used_later = is_used[binding.index];
-                is_used[binding.index] = true;
-            }
             Prepared { sql, bindings }
         })
     }
@@ -267,19 +259,15 @@ impl Query {
         });
     }
 
-    /// Appends the statement for SQLite, and moves the values to `arguments`. Padding rows are all NULL.
-    pub(crate) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
-        let prepared = self.sql.prepared(self.rows);
-        sql.push_str(&prepared.sql);
-        sqlx::Arguments::reserve(arguments, prepared.bindings.len(), 0);
-        for &Binding { index, is_used_later } in &prepared.bindings {
-            let value = match self.values.get_mut(index) {
-                Some(value) if is_used_later => value.clone(),
-                Some(value) => std::mem::replace(value, Value::NULL),
-                None => Value::NULL,
-            };
-            value.bind(arguments);
-        }
+    /// Returns the statement for SQLite, and the value for each `?`. The rows that pad a batch have none.
+    pub(crate) fn for_sqlite(&self) -> (&str, impl Iterator<Item = Option<&Value>>) {
+        let Prepared { sql, bindings } = self.sql.prepared(self.rows);
+        (sql, bindings.iter().map(|&index| self.values.get(index)))
+    }
+
+    /// Returns the names of the result's columns on SQLite. Only the statement's first row has to `read` them.
+    pub(crate) fn sqlite_columns(&self, read: impl FnOnce() -> Arc<[Box<str>]>) -> &Arc<[Box<str>]> {
+        self.sql.translations().sqlite_columns.get_or_init(read)
     }
 }
 

@@ -78,6 +78,14 @@ impl Command<'_> {
         }
     }
 
+    /// Returns the query, unless the command is fixed text.
+    pub(crate) fn query(&self) -> Option<&Query> {
+        match self {
+            Self::Guard(query) | Self::Opening { query, .. } | Self::Query { query, .. } => Some(query),
+            Self::Begin | Self::Commit | Self::Setup(_) => None,
+        }
+    }
+
     /// Returns the approximate size in bytes.
     pub(crate) fn encoded_size(&self) -> usize {
         self.text().len() + if let Self::Query { query, .. } = self { query.encoded_size() } else { 0 }
@@ -127,9 +135,9 @@ impl Command<'_> {
     /// No engine has an assertion in plain SQL, so a wrong row count provokes an unrelated error, which
     /// [`Command::explain`] recognizes.
     pub(crate) fn render(&self, sql: &mut String, engine: Engine) {
-        match self {
-            Self::Guard(query) | Self::Opening { query, .. } | Self::Query { query, .. } => query.render(sql, engine),
-            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+        match self.query() {
+            Some(query) => query.render(sql, engine),
+            None => sql.push_str(self.text()),
         }
         sql.push(';');
         if let Some(rows) = self.expected_rows() {
@@ -166,13 +174,14 @@ impl Command<'_> {
         parameters
     }
 
-    /// Like [`Command::render`], for SQLite. Moves the values to `arguments`.
-    pub(crate) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
-        match self {
-            Self::Guard(query) | Self::Opening { query, .. } | Self::Query { query, .. } => {
-                query.prepare(sql, arguments)
-            }
-            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+    /// Like [`Command::render`], for SQLite. Adds the values to `arguments`.
+    pub(crate) fn prepare(&self, sql: &mut String, arguments: &mut SqliteArguments) {
+        if let Some(query) = self.query() {
+            let (text, values) = query.for_sqlite();
+            sql.push_str(text);
+            values.for_each(|value| value.cloned().unwrap_or(Value::NULL).bind(arguments));
+        } else {
+            sql.push_str(self.text());
         }
         sql.push(';');
         if let Some(rows) = self.expected_rows() {

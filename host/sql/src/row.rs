@@ -31,13 +31,17 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{Column as _, ColumnIndex, Decode, Row as _, Sqlite, Type};
 
 use crate::error::{SqlError, corrupt};
+use crate::file_writer::WriterRow;
 use crate::headers;
 use crate::postgres::types::{Datum, PostgresRow, unescape};
+use crate::values::Value;
 
 /// A result row from any engine.
 pub enum Row {
     /// An SQLite row.
     Sqlite(SqliteRow),
+    /// A row of SQLite's writer.
+    Writer(WriterRow),
     /// A MySQL row.
     MySql(MySqlRow),
     /// A PostgreSQL row.
@@ -53,6 +57,9 @@ impl Row {
     pub fn get<T: Column>(&self, name: &str) -> Result<T, SqlError> {
         self.at(match self {
             Row::Sqlite(row) => column_index(row, name),
+            Row::Writer(row) => {
+                row.names.iter().position(|own| **own == *name).ok_or_else(|| SqlError::no_column(name))
+            }
             Row::MySql(row) => column_index(row, name),
             Row::Postgres(row) => row.column_index(name),
         }?)
@@ -74,6 +81,7 @@ impl Row {
     fn len(&self) -> usize {
         match self {
             Row::Sqlite(row) => row.len(),
+            Row::Writer(row) => row.values.len(),
             Row::MySql(row) => row.len(),
             Row::Postgres(row) => row.len(),
         }
@@ -82,6 +90,12 @@ impl Row {
     fn try_get<'r, T: Stored<'r>>(&'r self, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<T>, SqlError> {
         match self {
             Row::Sqlite(row) => Ok(row.try_get(index)?),
+            Row::Writer(row) => match row.values.get(index).ok_or_else(|| SqlError::no_column(index))? {
+                Value::Null(_) => Ok(None),
+                Value::Integer(number) => T::from_integer(*number, buffer).map(Some),
+                Value::Text(text) => T::from_text(text.as_bytes()).map(Some),
+                Value::Blob(bytes) => T::from_text(bytes).map(Some),
+            },
             Row::MySql(row) => row.try_get_unchecked::<Option<&[u8]>, _>(index)?.map(T::from_text).transpose(),
             Row::Postgres(row) => row.get(index)?.map(|datum| T::from_postgres(datum, buffer)).transpose(),
         }
@@ -257,7 +271,7 @@ pub trait Column: Sized {
 
 /// A type that all drivers can decode. Any whole number or boolean decodes as an integer.
 pub trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> {
-    /// Decodes a value of MySQL's text protocol.
+    /// Decodes text or bytes. In MySQL's text protocol, that includes numbers.
     ///
     /// # Errors
     ///

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 use std::time::Duration;
 
-use forebay_platform::env;
 use libsqlite3_sys as ffi;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{ConnectOptions, Connection as _};
@@ -55,7 +54,7 @@ const PAGE_BYTES: u32 = 8 * 1024;
 pub(crate) const WAL_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Statement cache capacity per connection. Exceeds the number of distinct statements.
-const STATEMENTS_MAX: usize = 512;
+pub(crate) const STATEMENTS_MAX: usize = 512;
 
 /// Rows that the driver thread may buffer: enough for a whole batch of claimed runs or page of pending messages.
 const ROW_BUFFER: usize = 1_024;
@@ -154,8 +153,7 @@ pub(crate) enum Switch {
     NoCheckpointOnClose = ffi::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
 }
 
-/// A connection to the SQLite database for setting it up, inspecting or repairing it. Its commits are synced, unless it
-/// [becomes the writer's](Self::become_writer).
+/// A connection to the SQLite database for setting it up, inspecting or repairing it. Its commits are synced.
 pub struct FileConnection(pub(crate) SqliteConnection);
 
 impl FileConnection {
@@ -194,26 +192,6 @@ impl FileConnection {
     /// Fails if the file is missing or SQLite cannot open it.
     pub async fn open_unlocked(data: &Path) -> Result<Self, SqlError> {
         Ok(Self(options(&data.join(DATABASE_FILE)).pragma("query_only", "ON").connect().await?))
-    }
-
-    /// Gives the connection the settings of the store's writer.
-    ///
-    /// Its commits then neither sync nor checkpoint. The store's `durability` and `wal_checkpoint` do that in the
-    /// background, so that the only connection that writes does not have to wait for the disk.
-    ///
-    /// A cache of 8 MiB holds the upper levels and the rightmost pages of every index. A larger one is slower, because
-    /// in a database below 1 GiB, SQLite walks the whole cache after each commit that has reordered pages.
-    ///
-    /// # Errors
-    ///
-    /// Fails if SQLite rejects a setting or cannot open the WAL. Some settings may have been applied.
-    pub async fn become_writer(&mut self) -> Result<(), SqlError> {
-        // Otherwise SQLite plans a statement again whenever a bound value might select a partial index.
-        env::threaded(self.enable(Switch::StableQueryPlans)).await?;
-        // The last statement opens the WAL.
-        let settings = "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0;
-            PRAGMA cache_size = -8192; PRAGMA schema_version";
-        self.connection().execute_raw(settings).await
     }
 
     /// Turns `switch` on for this connection.

@@ -10,6 +10,7 @@ use forebay_platform::env;
 use forebay_sql::SqlError;
 use forebay_sql::connection::Connection;
 use forebay_sql::file_identity::FileIdentity;
+use forebay_sql::file_writer::FileWriter;
 use forebay_sql::read_pool::ReadPool;
 use forebay_sql::schema::{self, FileConnection};
 use forebay_sql::sequences::{Reservation, Sequences};
@@ -81,7 +82,7 @@ pub(crate) struct WriterConnection {
 }
 
 enum Database {
-    File { connection: FileConnection, file: FileIdentity, wal: Arc<WalFile> },
+    File { connection: FileWriter, file: FileIdentity, wal: Arc<WalFile> },
     Server(Session),
 }
 
@@ -96,9 +97,9 @@ impl Database {
 
 impl WriterConnection {
     /// Takes over from a connection to a migrated SQLite database.
-    pub(crate) async fn for_file(mut connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
+    pub(crate) async fn for_file(connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
         let file = FileIdentity::from_path(path)?;
-        connection.become_writer().await?;
+        let connection = FileWriter::new(connection).await?;
         let mut database = Database::File { connection, file, wal: Arc::new(WalFile::open(path)?) };
         let sequences = Sequences::load(&mut database.connection()).await?;
         Ok(Self { database, sequences, reserves_ordinals: false, authority: Authority::default() })
