@@ -24,7 +24,7 @@ use forebay_platform::env;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-use wasmtime::{AsContextMut, Engine, Store, StoreContextMut};
+use wasmtime::{AsContextMut, Engine, StoreContextMut};
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
@@ -34,6 +34,7 @@ use super::failure::{classify, classify_instantiation, deadline as deadline_fail
 use super::imports::{CallState, LinkedComponent};
 use super::memory::{Charge, MemoryBudget};
 use super::preemption;
+use super::slots::Occupant;
 use super::waiting::WaitingCalls;
 
 /// Allowance for *lifting*, which copies a guest's values into the host, on top of the pack's limits on its output and
@@ -135,7 +136,7 @@ impl PermitSource {
 
 /// An instance that is ready to be called once.
 pub(super) struct Call {
-    pub(super) store: Store<CallState>,
+    pub(super) store: Occupant,
     pub(super) connector: Connector,
     pub(super) permits: Permits,
 }
@@ -149,14 +150,13 @@ impl Call {
         permits: Permits,
     ) -> Result<Self, Failure> {
         let limits = state.manifest.limits;
-        let mut store = Store::new(engine, state);
-        store.limiter_async(|state| &mut state.memory);
+        let mut store = Occupant::new(engine, state);
         let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
         store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
         let instantiation = async {
             preemption::enable(&mut store)?;
             begin_segment(store.as_context_mut(), deadline.clone())?;
-            linked.instantiate_async(&mut store).await
+            linked.instantiate_async(&mut *store).await
         };
         match instantiation.await {
             Ok(connector) => Ok(Self { store, connector, permits }),

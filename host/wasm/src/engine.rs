@@ -8,8 +8,7 @@
 //!   relaxed SIMD are disabled, and NaNs are canonicalized.
 //! - Features that connectors do not need are disabled: memory64, GC and component concurrency.
 //! - A reused pool slot contains no data from its previous instance.
-//! - A slot keeps a bounded amount of memory. `pagemap_scan` is disabled because it scans only up to the size of the
-//!   instance that has just ended, so the pages that larger ones have left above that add up.
+//! - A slot keeps a bounded amount of memory (see also [`slots`](super::slots)).
 //! - The pool cannot be exhausted. It has a slot for every executing call, every *parked* instance (which waits for a
 //!   step's outcome) and every *trial* (which instantiates a pack once while it is loaded).
 
@@ -42,8 +41,9 @@ pub(super) const TABLES_PER_CALL: u32 = 4;
 pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
 /// The most memory that a pool slot keeps resident and resets in place between instances.
 ///
-/// Copying is cheaper than a page fault, but every slot has its own copy. This size holds a Rust pack, or what a
-/// TypeScript pack mostly writes to: the engine's stack, static data and arena. A smaller memory costs only its own size.
+/// Copying is cheaper than a page fault, but every slot has its own copy. From Linux 6.7 on, this is a budget for the
+/// pages that the instance has written. Elsewhere it is the start of the memory, which holds a Rust pack, or the
+/// JavaScript engine's stack, static data and arena.
 pub(super) const KEPT_BYTES_MAX: u64 = 512 * 1024;
 const WASM_PAGE_BYTES: u64 = 64 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
@@ -167,7 +167,7 @@ fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
         .max_unused_warm_slots(IDLE_SLOTS_MAX)
         .linear_memory_keep_resident(usize::try_from(kept_bytes(options)).expect("it is at most `KEPT_BYTES_MAX`"))
         .table_keep_resident(TABLE_RESIDENT_BYTES)
-        .pagemap_scan(Enabled::No);
+        .pagemap_scan(Enabled::Auto);
     Ok(pool)
 }
 

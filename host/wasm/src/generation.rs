@@ -22,7 +22,7 @@ use futures_util::FutureExt;
 use http::header;
 use tokio::sync::Semaphore;
 use wasmtime::component::{Component, HasSelf, Linker};
-use wasmtime::{Engine, Store, Trap};
+use wasmtime::{Engine, Trap};
 
 use super::call::{Call, InstancePool, PermitSource};
 use super::codecs::add_codecs_to_linker;
@@ -43,6 +43,7 @@ use super::output::validate_reads;
 use super::random::add_random_to_linker;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, validate_records, validate_request};
 use super::run::Segment;
+use super::slots::Occupant;
 use super::waiting::WaitingCalls;
 use super::{BlobSource, GenerationError, GuestOptions, Invocation, LoadError, check, engine, forward, instance};
 
@@ -206,16 +207,15 @@ pub(super) fn link_and_validate(
     let component_type = component.component_type();
     check::check_declared(component_type.imports(engine).map(|(name, _)| name), &manifest.imports)?;
     let linked = link(engine, &manifest.imports, component).map_err(mismatch_error)?;
-    let mut store = Store::new(engine, CallState::for_trial(manifest));
-    store.limiter_async(|state| &mut state.memory);
+    let mut store = Occupant::new(engine, CallState::for_trial(manifest));
     store.set_fuel(manifest.limits.fuel.min(TRIAL_FUEL_MAX)).map_err(mismatch_error)?;
     let instance = linked
         .instance_pre()
-        .instantiate_async(&mut store)
+        .instantiate_async(&mut *store)
         .now_or_never()
         .expect("a trial is not preempted, and has neither steps nor a memory budget")
         .map_err(|error| instantiation_error(error, store.data_mut()))?;
-    Connector::new(&mut store, &instance).map_err(mismatch_error)?;
+    Connector::new(&mut *store, &instance).map_err(mismatch_error)?;
     Ok(linked)
 }
 
@@ -342,7 +342,7 @@ impl LoadedGeneration {
         let prepare = |mut call: Call| async move {
             let event = lower_event(invocation, &self.manifest);
             let flow = call.connector.forebay_connector_flow();
-            let result = flow.call_prepare(&mut call.store, &event, invocation.state).await;
+            let result = flow.call_prepare(&mut *call.store, &event, invocation.state).await;
             call.finish(result)
         };
         // Boxed, so that the runs of packs without readers do not allocate its state.
@@ -389,7 +389,7 @@ impl LoadedGeneration {
         let source = self.permit_source(&context.tenant, QueueClass::Default);
         let encode = |mut call: Call| async move {
             let flow = call.connector.forebay_connector_flow();
-            let result = flow.call_encode_read(&mut call.store, reader.name.as_str(), keys).await;
+            let result = flow.call_encode_read(&mut *call.store, reader.name.as_str(), keys).await;
             let (result, _fuel) = call.finish(result);
             result
         };
@@ -426,7 +426,7 @@ impl LoadedGeneration {
         let response = lower_response(&response);
         let decode = |mut call: Call| async move {
             let flow = call.connector.forebay_connector_flow();
-            let result = flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response).await;
+            let result = flow.call_decode_read(&mut *call.store, reader.name.as_str(), keys, &response).await;
             let (result, _fuel) = call.finish(result);
             result
         };

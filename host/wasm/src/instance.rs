@@ -89,7 +89,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
         command_bytes: 0,
         started_at,
         syncs: OpenSyncs::new(invocation, &manifest),
-        empty_backtrace: Some(WasmBacktrace::capture(&store)),
+        empty_backtrace: Some(WasmBacktrace::capture(&*store)),
     });
     let access = |blobs| BlobAccess::new(Arc::clone(blobs), invocation.event.tenant.clone());
     store.data_mut().blobs = source.pool.blobs.get().map(access);
@@ -99,7 +99,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
     let values = readings.iter().map(|reading| &reading.value).chain([&state]).flatten();
     let argument_bytes = (event.body.len() + values.map(Vec::len).sum::<usize>()) as u64;
     let call = async move {
-        let result = connector.forebay_connector_flow().call_run(&mut store, &event, state.as_deref(), &readings).await;
+        let result = connector.forebay_connector_flow().call_run(&mut *store, &event, state.as_deref(), &readings).await;
         let fuel = end_segment(store.as_context_mut());
         let StepState { count, mut commands, .. } = store.data_mut().steps.take().expect("set before the call");
         let outcome = match result {

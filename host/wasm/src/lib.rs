@@ -45,6 +45,7 @@ mod reads;
 mod report;
 mod response;
 mod run;
+mod slots;
 mod step_state;
 mod syncs;
 #[cfg(test)]

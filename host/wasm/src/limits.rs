@@ -18,6 +18,10 @@ use super::memory::Charge;
 pub(super) struct MemoryLimiter {
     bytes_max: usize,
     bytes: usize,
+    /// The part of `bytes` beyond the initial sizes of the memories.
+    grown_bytes: u64,
+    /// Whether a memory starts empty. Its first growth then looks like the creation of another.
+    has_empty_memory: bool,
     last_denial: Option<GrowthDenial>,
     /// Whether the latest request for memory was within all limits. If such a request still fails, the operating system
     /// has refused it.
@@ -49,6 +53,8 @@ impl MemoryLimiter {
         Self {
             bytes_max: usize::try_from(bytes_max).unwrap_or(usize::MAX),
             bytes: 0,
+            grown_bytes: 0,
+            has_empty_memory: false,
             last_denial: None,
             is_growing: false,
             charge: None,
@@ -59,6 +65,11 @@ impl MemoryLimiter {
     /// Returns the total size of the memories, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes as u64
+    }
+
+    /// Returns by how many bytes the memories have grown since they were created.
+    pub(super) fn grown_bytes(&self) -> u64 {
+        self.grown_bytes
     }
 
     /// Returns the most recently denied request.
@@ -93,6 +104,10 @@ impl ResourceLimiterAsync for MemoryLimiter {
             deadline.excluding(charge.grow(growth)).await.map_err(Stop)?;
         }
         self.bytes = requested;
+        if current > 0 || self.has_empty_memory {
+            self.grown_bytes += growth;
+        }
+        self.has_empty_memory |= desired == 0;
         self.is_growing = true;
         Ok(true)
     }

@@ -35,7 +35,7 @@ use super::*;
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns an example or test pack. `forebay-builder` links another copy of this crate, so only bytes can pass.
-fn example(name: &str) -> PackFile {
+pub(crate) fn example(name: &str) -> PackFile {
     let pack = PackFile::parse(&std::fs::read(forebay_builder::testing::pack(name)).unwrap()).unwrap();
     std::fs::create_dir_all(cache()).unwrap();
     for entry in forebay_builder::testing::machine_code(&pack.component) {

@@ -175,6 +175,10 @@ mod linux {
     use rustix::mm::{Advice, madvise};
 
     use super::*;
+    use crate::imports::CallState;
+    use crate::limits::MemoryLimiter;
+    use crate::slots::{GROWTH_BYTES_MAX, Occupant};
+    use crate::tests::example;
 
     const PAGES_MAX: usize = 1_024;
 
@@ -195,29 +199,36 @@ mod linux {
         entries.filter(|entry| entry & PRESENT_OR_SWAPPED != 0).count() * page_size()
     }
 
-    #[test]
-    fn slot_keeps_no_more_than_its_share_after_ever_smaller_instances() {
-        let kept = kept_after_ever_smaller_instances(&start(&few_slots()).unwrap());
-        assert!(kept <= KEPT_PAGES * PAGE_BYTES, "the slot keeps {} KiB", kept / 1_024);
+    #[tokio::test]
+    async fn slot_keeps_no_more_than_its_share_after_ever_smaller_instances() {
+        let kept = kept_after_ever_smaller_instances(drop).await;
+        assert!(kept as u64 <= KEPT_BYTES_MAX + GROWTH_BYTES_MAX, "the slot keeps {} KiB", kept / 1_024);
     }
 
-    #[test]
-    fn scanning_still_leaves_the_pages_of_larger_instances() {
+    #[tokio::test]
+    async fn scanning_alone_leaves_the_pages_of_larger_instances() {
         if PoolingAllocationConfig::is_pagemap_scan_available() {
-            let kept = kept_after_ever_smaller_instances(&start_with(Enabled::Auto));
-            assert_eq!(kept, PAGES_MAX * PAGE_BYTES, "if wasmtime now frees them, turn `pagemap_scan` on");
+            let forget_growth = |mut store: Occupant| store.data_mut().memory = MemoryLimiter::new(0);
+            let kept = kept_after_ever_smaller_instances(forget_growth).await;
+            assert_eq!(kept, PAGES_MAX * PAGE_BYTES, "if wasmtime now frees them, delete `slots`");
         }
     }
 
     /// Returns the bytes in a slot whose instances have each written as much as it keeps, at the top of their memory.
-    fn kept_after_ever_smaller_instances(engine: &Engine) -> usize {
-        let module = pack(engine, 0, &[], "");
+    async fn kept_after_ever_smaller_instances(end: fn(Occupant)) -> usize {
+        let engine = start(&few_slots()).unwrap();
+        let module = pack(&engine, 0, &[], "");
+        let manifest = Arc::new(example("hello").manifest);
         let mut slots = Vec::new();
         for pages in (KEPT_PAGES..=PAGES_MAX).rev().step_by(KEPT_PAGES) {
-            let (mut store, _, memory) = instantiate(&module);
-            memory.grow(&mut store, pages as u64).unwrap();
-            memory.data_mut(&mut store)[(pages - KEPT_PAGES) * PAGE_BYTES..].fill(0xA5);
-            slots.push(memory.data_ptr(&store).addr());
+            let mut store = Occupant::new(&engine, CallState::for_trial(&manifest));
+            store.set_fuel(1_000_000).unwrap();
+            let instance = Instance::new_async(&mut *store, &module, &[]).await.unwrap();
+            let memory = instance.get_memory(&mut *store, "memory").unwrap();
+            memory.grow_async(&mut *store, pages as u64).await.unwrap();
+            memory.data_mut(&mut *store)[(pages - KEPT_PAGES) * PAGE_BYTES..].fill(0xA5);
+            slots.push(memory.data_ptr(&*store).addr());
+            end(store);
         }
         slots.dedup();
         assert_eq!(slots.len(), 1);
