@@ -14,6 +14,8 @@
 //!
 //! A restart only overwrites the start of the file, so old row versions can remain behind it. The erasure of a tenant's
 //! data therefore ends with a [`Truncator`], which empties the file.
+//!
+//! A `TRUNCATE` checkpoint does not serve to bound the file, because it would make the writer wait for readers.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

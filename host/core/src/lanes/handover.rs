@@ -8,8 +8,7 @@
 //! make some. Such an epoch is *live*, whoever owns the shard by now. The owner waits for the attempts of live epochs,
 //! and recovers the others.
 //!
-//! A host lists none of its former epochs after a restart or a rewind (`docs/design/rewinds.md`), so these cases need
-//! no rule of their own.
+//! A host lists none of its former epochs after a restart or a rewind , so these cases need no rule of their own.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -28,6 +28,8 @@
 //!
 //! A permit for a SQL destination also includes one of its [`connections`]. These have queues of their own, so a stream
 //! that waits for one holds up no other destination.
+//!
+//! A shared destination has no limit across tenants, so no tenant can use it up for the others.
 
 mod connections;
 

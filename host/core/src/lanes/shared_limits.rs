@@ -10,6 +10,10 @@
 //!
 //! An adaptive limit has a second one within it, which counts and learns from writes alone. An API often takes far more
 //! reads than writes, and a write that times out in its queue may take effect twice.
+//!
+//! The round robin cannot divide the permits between the two lanes, because most steps are direct and never pass
+//! through it. A write that waits for its limit blocks the reads behind it, so that limit falls below the initial one
+//! only together with the overall limit. Otherwise a few writes that hang would stop all reads.
 
 use super::adaptive::{AdaptiveLimit, LimitReason, LimitTicket, Load};
 use super::circuit::AttemptKind;

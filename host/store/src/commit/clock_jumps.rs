@@ -1,11 +1,10 @@
 //! Accepts a jump of the store's wall clock, by moving the end of every running delay by as much.
 //!
-//! When the wall clock jumps, the host goes on using the time from before, and the jump is *pending*. Once
-//! `core::clock` has approved the jump, it is *accepted* here: retries, sleeps and timeouts are shifted, so that they
-//! keep their remaining length. The writer calls [`begin`] and [`end`] around the requests of every transaction.
+//! Once [`forebay_core::clock`] has approved a pending jump, it is *accepted* here: retries, sleeps and timeouts are
+//! shifted, so that they keep their remaining length. The writer calls [`begin`] and [`end`] around the requests of
+//! every transaction.
 //!
-//! A jump is approved once it has lasted long enough, a second clock or another host agrees with it, or an operator
-//! says so. `env.guard` has this host's view of the jumps, and the table `clock_jump` has the accepted ones.
+//! `env.guard` has this host's view of the jumps, and the table `clock_jump` has the accepted ones.
 //!
 //! Invariants:
 //! - One transaction moves the delays and records the jump. A host trusts the new time only once it has seen that record,

@@ -1,9 +1,8 @@
 //! Rewinds: what a store does about a database that has gone back in time.
 //!
-//! `docs/design/rewinds.md` has the design. Each open store is a *writer* that numbers its commits, and its *witness*
-//! is the latest of those numbers. `forebay_sql::witness` stops the writes if the database lacks them. The store is
-//! then of no more use, and neither is anything that was derived from it, so the server drops all of that and opens a
-//! new store.
+//! [`forebay_sql::witness`] stops the writes if the database lacks a commit that it has confirmed. The store is then of
+//! no more use, and neither is anything that was derived from it, so the server drops all of that and opens a new
+//! store.
 //!
 //! This module checks the witnesses of earlier stores, keeps the current one in a file, and commits *beats*: small
 //! regular writes that advance the witness and record when the writer was last alive.

@@ -8,6 +8,9 @@
 //!
 //! A request sees the effects of every request that was answered before it was submitted. Requests that await their
 //! replies at the same time may commit in any order.
+//!
+//! Committing each request by itself would cap throughput at the rate of syncs, and a batching timer would add latency
+//! on an idle host. Groups are bounded, because a large one delays all its members.
 
 pub(crate) mod class;
 pub(crate) mod commit;

@@ -12,6 +12,8 @@
 //! small commit, called a *beat*. If a beat has survived, so have all commits before it. `CLOCK_TOLERANCE` is the
 //! difference between clocks that the intervals allow for.
 //!
+//! The loss of commits that no returning host has seen goes unrecorded, but then there is no stale state either.
+//!
 //! Invariants:
 //! - An interval starts before a commit that is known to have survived. A row that was written after the rewind proves
 //!   nothing, and hosts that saw none of the lost commits may have written for days.

@@ -5,6 +5,9 @@
 //! `generation` rows, which are the *authority*.
 //!
 //! Before retention deletes a generation, it *closes* it to new work.
+//!
+//! A lock on those rows would allow only one intake transaction per pack at a time on an engine without shared locks,
+//! and on PostgreSQL it would write to them.
 
 use std::collections::{HashMap, HashSet};
 

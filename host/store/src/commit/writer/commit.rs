@@ -6,6 +6,8 @@
 //! - **Request error:** the group is bisected until the failing request is alone. Only its caller gets the error.
 //! - **Database error or timeout:** every caller gets an error, which indicates whether the commit may have happened.
 //!   If a connection to a server turns out to be broken before the commit, a new one is tried first.
+//!
+//! A group whose `COMMIT` has failed is never bisected, because its outcome is unknown.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
