@@ -234,6 +234,9 @@ macro_rules! postgres_and_pgbouncer {
 /// The tests of the backends that follow `; extended:` are in a further module of that name.
 #[macro_export]
 macro_rules! on_backends {
+    ($backends:tt #[doc = $_doc:expr] $($test:tt)*) => {
+        $crate::on_backends! { $backends $($test)* }
+    };
     ($backends:tt #[tokio::test] $($test:tt)*) => {
         $crate::on_backends! { $backends #[tokio::test(flavor = "current_thread")] $($test)* }
     };
