@@ -20,6 +20,7 @@
 mod changes;
 mod doubt;
 mod endpoints;
+mod growth;
 mod health;
 mod waits;
 
@@ -121,6 +122,8 @@ pub(super) struct Schedule {
     revision: u64,
     /// The deferred lanes of each endpoint, by the position of their heads. Some may have been resumed since.
     deferred: BTreeMap<EndpointNumber, BTreeSet<(Position, LaneNumber)>>,
+    /// The lanes that wait for their limits to grow, by the time at which they do. Some may no longer need that.
+    growing: BTreeSet<(Timestamp, LaneNumber)>,
     /// Position up to which the ready set has been scanned.
     cursor: (Timestamp, LaneNumber),
     /// No wait is measured from before this time.
@@ -143,6 +146,7 @@ impl Schedule {
             revision: tenants.revision(),
             tenants,
             deferred: BTreeMap::new(),
+            growing: BTreeSet::new(),
             cursor: start,
             measured_from: start.0,
             discoveries: Vec::new(),
@@ -471,10 +475,11 @@ impl Schedule {
         self.endpoints.sync_parking(self.lane_endpoint(number));
     }
 
-    /// Unparks endpoints whose suspension has ended, and resumes deferred lanes.
+    /// Unparks endpoints whose suspension has ended, and resumes lanes that were deferred or whose limits grow.
     pub(super) fn wake(&mut self, now: Timestamp) {
         self.endpoints.wake(now);
         self.resume_deferred(now);
+        self.grow_limits(now);
     }
 
     pub(super) fn lane_endpoint(&self, number: LaneNumber) -> EndpointNumber {
@@ -674,11 +679,14 @@ impl Schedule {
         if let Some(sibling) = sibling {
             batch.mark_dirty(sibling);
         }
+        let backlogs = [Some(number), sibling].map(|lane| lane.filter(|lane| batch.lane(*lane).has_rank_up_to(now)));
         // A limit that was raised for one burst may not suit the next, so it can fall back once nothing is due.
-        let has_backlog = |lane| batch.lane(lane).has_rank_up_to(now);
-        if !has_backlog(number) && !sibling.is_some_and(has_backlog) {
+        if backlogs == [None; 2] {
             let endpoint = self.lane_endpoint(number);
             self.endpoints.endpoint_mut(endpoint).note_no_backlog();
+        }
+        for lane in backlogs.into_iter().flatten() {
+            self.await_growth(lane);
         }
     }
 

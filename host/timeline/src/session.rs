@@ -251,6 +251,9 @@ impl<'s> Session<'s> {
         // before those already applied.
         let now = if is_lease_valid && self.is_up_to_date() { time.ok() } else { None };
         if let Some(now) = now {
+            if let Some(at) = self.queues.schedule.next_growth_at() {
+                self.claimer.timer.wake_by(at);
+            }
             self.claimer.timer.wake_if_due(now.earliest);
             self.expirer.timer.wake_if_due(now.earliest);
         }

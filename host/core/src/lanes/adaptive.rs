@@ -11,13 +11,14 @@
 //!
 //! | Observation                                             | Response                                               |
 //! |---------------------------------------------------------|--------------------------------------------------------|
+//! | A burst fills the initial limit                         | Double it by the clock, up to the API's [`Record`]     |
 //! | The limit is in use                                     | Try a higher one that cannot cause timeouts            |
 //! | Latency has grown with the limit, so throughput has not | Go back, and wait longer before each further trial     |
 //! | Requests are refused, or time out                       | Try half the limit, and then grow slowly               |
 //! | As large a share is refused at the lower limit          | Go back, and put up with that share                    |
 //! | The API answers again after an outage                   | Go back                                                |
 //! | Requests take more than half of their timeout           | Try half the limit, and keep it if they become quicker |
-//! | Hardly any of a raised limit is in use                  | Return to the initial limit                            |
+//! | Hardly any of a raised limit is in use                  | Return to the initial limit, and keep the record       |
 //!
 //! Latencies are weighted by their own length. That gives the time for which the typical permit is held, which is what
 //! a queue at the API multiplies. A *permit* is one of the places that the limit allows, which an attempt holds.
@@ -26,10 +27,13 @@
 //! lower limit is no remedy for it. After a series of failures, a circuit breaker outside this file stops all attempts
 //! but one or two *probes*, until those succeed.
 
+mod fast_start;
+
 use std::time::Duration;
 
 use macro_rules_attribute::apply;
 
+use self::fast_start::{FastStart, Record};
 use crate::model::time::Timestamp;
 use crate::named_enum;
 
@@ -141,6 +145,10 @@ pub(super) struct AdaptiveLimit {
     reason: LimitReason,
     /// Counts the changes of the limit. Attempts that started before the latest say nothing about the present limit.
     epoch: u64,
+    record: Record,
+    /// The first epoch with the present API. Earlier attempts do not count towards its record.
+    first_epoch: u64,
+    fast_start: Option<FastStart>,
     /// The recent attempts of this epoch. They count from their start, because refusals end long before answers do.
     recent: Tally,
     /// The overloads for each answer that a lower limit has not removed.
@@ -276,6 +284,9 @@ impl AdaptiveLimit {
             limit: initial,
             reason: LimitReason::Initial,
             epoch: 0,
+            record: Record::default(),
+            first_epoch: 0,
+            fast_start: None,
             recent: Tally::default(),
             tolerated_odds: 0.0,
             lowering: None,
@@ -302,15 +313,43 @@ impl AdaptiveLimit {
     /// Forgets what is known about the API, and starts at `initial` again. Attempts in flight are ignored.
     pub(super) fn restart(&mut self, initial: u32, max: u32) {
         let round = Round { number: self.round.number + 1, ..Round::default() };
-        *self = Self { epoch: self.epoch + 1, round, ..Self::new(initial, max) };
+        let epoch = self.epoch + 1;
+        *self = Self { epoch, first_epoch: epoch, round, ..Self::new(initial, max) };
+    }
+
+    /// Returns when [`Self::grow`] will raise the limit, if a fast start waits only for the clock.
+    pub(super) fn grows_at(&self) -> Option<Timestamp> {
+        self.round.full_at.and(self.fast_start.as_ref())?.doubles_at(self.limit)
+    }
+
+    /// Doubles the limit if that is due. Returns `true` if it has.
+    pub(super) fn grow(&mut self, now: Timestamp) -> bool {
+        let is_due = self.grows_at().is_some_and(|at| at <= now);
+        let Some(start) = self.fast_start.as_mut().filter(|_| is_due) else { return false };
+        // The epoch stays, because the overloads of the whole start count against the limit that it has reached.
+        self.limit = start.double(&mut self.record, self.limit, now);
+        self.reason = self.raised_reason(self.limit);
+        self.start_round();
+        true
+    }
+
+    /// Clears the API's record, and stops the clock.
+    pub(super) fn forfeit_record(&mut self) {
+        self.record.clear();
+        if let Some(start) = &mut self.fast_start {
+            start.stop();
+        }
     }
 
     /// Starts an attempt, with which `in_flight` are under way.
     pub(super) fn begin(&mut self, in_flight: u32, now: Timestamp) -> LimitTicket {
         self.recent.attempts += 1;
         let round = &mut self.round;
-        if in_flight >= self.limit {
-            round.full_at.get_or_insert(now);
+        if in_flight >= self.limit && round.full_at.is_none() {
+            round.full_at = Some(now);
+            if self.reason == LimitReason::Initial {
+                self.fast_start = FastStart::new(&mut self.record, self.limit, self.max, now);
+            }
         }
         // Light traffic says nothing about the limit, and may be hours old when the round ends. A lowering is therefore
         // sampled once its limit has been reached, and any other round while more than half of the limit is in use.
@@ -345,6 +384,9 @@ impl AdaptiveLimit {
             Load::Answered { elapsed, timeout } => self.note_answer(ticket, elapsed, timeout, now),
             Load::Overloaded => self.note_failure(ticket),
             Load::Unknown => {}
+        }
+        if ticket.epoch >= self.first_epoch {
+            self.update_record(ticket.started_at, load, now);
         }
         if ticket.epoch != self.epoch {
             // The attempt started under another limit. It can only complete the figures that a lowering is compared to.
@@ -381,6 +423,32 @@ impl AdaptiveLimit {
         self.decay_recent();
     }
 
+    /// Adds an attempt to the API's record, and ends a fast start that it shows to be a mistake.
+    fn update_record(&mut self, started_at: Timestamp, load: Load, now: Timestamp) {
+        match load {
+            Load::Answered { timeout, .. } => {
+                self.record.note_answer(timeout, now);
+                let Some(start) = &mut self.fast_start else { return };
+                start.note_answer(started_at, now);
+                // The round would end only with the API's queue, and meanwhile each answer would add a request to that.
+                if start.is_stuck(now) && self.limit > self.initial {
+                    self.record.clear();
+                    self.fast_start = None;
+                    self.give_up_growth(self.initial);
+                    self.start_round();
+                }
+            }
+            Load::Overloaded => {
+                self.record.note_overload(started_at);
+                if let Some(start) = &mut self.fast_start {
+                    start.note_overload(started_at);
+                }
+                self.forfeit_record();
+            }
+            Load::Unknown => {}
+        }
+    }
+
     /// Halves the counts of recent attempts once they are large, so that old overloads lose their weight.
     fn decay_recent(&mut self) {
         if self.recent.attempts >= ATTEMPTS_REMEMBERED_MIN.max(2 * self.limit) {
@@ -404,8 +472,8 @@ impl AdaptiveLimit {
 
     /// Notes that no message waits while `in_flight` are under way.
     ///
-    /// The next burst may call other, slower paths of the API, so it must not start with a limit that was raised for
-    /// this one.
+    /// The next burst may call other paths of the API, so it does not get a raised limit all at once. It regains that
+    /// in a fast start, which the first refusal stops.
     pub(super) fn note_no_backlog(&mut self, in_flight: u32) {
         if in_flight > self.limit / UNUSED_DIVISOR {
             return;
@@ -413,7 +481,9 @@ impl AdaptiveLimit {
         let is_lowered =
             self.limit < self.initial || (self.limit == self.initial && self.reason == LimitReason::Overload);
         if !is_lowered {
+            let (record, first_epoch) = (std::mem::take(&mut self.record), self.first_epoch);
             self.restart(self.initial, self.max);
+            (self.record, self.first_epoch) = (record, first_epoch);
         } else if let Some(lowering) = self.lowering.as_mut().filter(|lowering| lowering.limit > self.initial) {
             // A lowered limit stays, but undoing it must not bring back a raised one.
             lowering.limit = self.initial;
@@ -458,6 +528,11 @@ impl AdaptiveLimit {
 
     /// Lowers the limit. `is_timeout` says whether the latest attempt has timed out, rather than been refused.
     fn relieve_overload(&mut self, is_timeout: bool) {
+        let start = self.fast_start.take();
+        if start.as_ref().is_some_and(FastStart::is_first_wave_overloaded) {
+            // Going back to the initial limit is no remedy, so that is the one to lower.
+            (self.limit, self.reason) = (self.initial, LimitReason::Initial);
+        }
         let Self { limit, reason, epoch, recent, .. } = *self;
         let lowering = self.lowering.unwrap_or(Lowering { limit, reason, epoch, before: recent });
         self.is_api_slow = false;
@@ -465,9 +540,10 @@ impl AdaptiveLimit {
             self.growth = GROWTH_MIN;
             self.start_rest();
         }
-        match self.trial.take() {
-            // The limit has just been raised on trial, so the previous one is the obvious remedy.
-            Some(baseline) if baseline.limit < self.limit => self.set(baseline.limit, LimitReason::Overload),
+        let before_trial = self.trial.take().map(|baseline| baseline.limit);
+        match start.map(|_| self.initial).or(before_trial) {
+            // The limit has just been raised, so the previous one is the obvious remedy.
+            Some(previous) if previous < self.limit => self.set(previous, LimitReason::Overload),
             // Answers were already close to the timeout, so the cause is a queue at the API. The lower limit needs no
             // trial, in which the queue would pass for an outage.
             _ if is_timeout && self.last_answer.is_some_and(|(_, share)| share > TRIAL_TIMEOUT_SHARE_MAX) => {
@@ -527,6 +603,10 @@ impl AdaptiveLimit {
     ///
     /// Throughput is the limit divided by the latency, so it has followed the limit if the latency has hardly changed.
     fn judge_round(&mut self, latency_seconds: f64, timeout_share: f64) {
+        let start = self.fast_start.take().filter(|_| self.limit > self.initial);
+        if let Some(capacity) = start.and_then(|start| start.capacity(self.limit, latency_seconds)) {
+            return self.give_up_growth(capacity.max(self.initial));
+        }
         let current = Baseline { limit: self.limit, latency_seconds };
         if let Some(baseline) = self.trial.take() {
             let was_raised = baseline.limit < self.limit;
@@ -534,13 +614,11 @@ impl AdaptiveLimit {
             let latency_change = latency_seconds / baseline.latency_seconds - 1.0;
             let has_throughput_followed = latency_change / limit_change < LATENCY_CHANGE_MAX;
             match (was_raised, has_throughput_followed) {
-                (true, true) => self.growth = GROWTH_MAX.min(2.0 * self.growth),
-                (true, false) => {
-                    self.is_api_slow = false;
-                    self.growth = GROWTH_AFTER_NO_GAIN;
-                    self.start_rest();
-                    return self.set(baseline.limit, LimitReason::NoGain);
+                (true, true) => {
+                    self.record.confirm(self.limit);
+                    self.growth = GROWTH_MAX.min(2.0 * self.growth);
                 }
+                (true, false) => return self.give_up_growth(baseline.limit),
                 (false, true) => {
                     // The requests were not in a queue, so the lower limit has only cost throughput.
                     self.is_api_slow = true;
@@ -566,11 +644,23 @@ impl AdaptiveLimit {
                 self.next_rest = 1;
             }
             let limit = self.raised_limit(timeout_share);
-            self.set(limit, if limit < self.max { LimitReason::Raised } else { LimitReason::Maximum });
+            self.set(limit, self.raised_reason(limit));
         }
         if self.limit != current.limit {
             self.trial = Some(current);
         }
+    }
+
+    /// Goes back to `limit`, because a higher one has raised only the latency.
+    fn give_up_growth(&mut self, limit: u32) {
+        self.is_api_slow = false;
+        self.growth = GROWTH_AFTER_NO_GAIN;
+        self.start_rest();
+        self.set(limit, LimitReason::NoGain);
+    }
+
+    fn raised_reason(&self, limit: u32) -> LimitReason {
+        if limit < self.max { LimitReason::Raised } else { LimitReason::Maximum }
     }
 
     /// Returns the next higher limit to try. It is small enough that requests would not time out if they all queued.

@@ -149,9 +149,15 @@ impl Endpoint {
     }
 
     /// Notes that no message is due in the unordered lanes. An adaptive limit that was raised for the last burst may
-    /// then return to its initial value, because the next burst may call slower parts of the API.
+    /// then return to its initial value, from which the next burst regains it by the clock.
     pub fn note_no_backlog(&mut self) {
         self.shared.note_no_backlog();
+        self.follow_limit();
+    }
+
+    /// Raises an adaptive limit if [its time](SharedLimits::grows_at) has come.
+    pub fn grow(&mut self, now: Timestamp) {
+        self.shared.grow(now);
         self.follow_limit();
     }
 
@@ -309,8 +315,10 @@ impl Endpoint {
     /// Finishes an attempt and updates the circuit.
     pub(super) fn end(&mut self, ticket: &AttemptTicket, health: AttemptHealth, now: Timestamp) {
         self.in_flight = self.in_flight.checked_sub(1).expect("an attempt should be in flight");
-        if health == AttemptHealth::Healthy {
-            self.last_error = None;
+        match health {
+            AttemptHealth::Healthy => self.last_error = None,
+            AttemptHealth::Failed | AttemptHealth::Rejected | AttemptHealth::Repeated => self.shared.forfeit_record(),
+            AttemptHealth::Invalid | AttemptHealth::Inconclusive | AttemptHealth::NotCalled => {}
         }
         let is_current = ticket.epoch == self.epoch;
         if is_current {

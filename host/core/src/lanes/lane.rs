@@ -181,6 +181,10 @@ impl DestinationLane {
         if shared.is_some() && endpoint.room(pick, now) == 0 {
             endpoint.shared.note_saturated(now);
         }
+        // If this attempt has filled a limit that may grow already, the next message need not be queued for that.
+        if shared.is_some() {
+            endpoint.grow(now);
+        }
         self.in_flight_messages += 1;
         self.unresolved += 1;
         self.in_flight_bytes += accounted_bytes;

@@ -15,11 +15,17 @@
 //! through it. A write that waits for its limit blocks the reads behind it, so that limit falls below the initial one
 //! only together with the overall limit. Otherwise a few writes that hang would stop all reads.
 
+use std::time::Duration;
+
 use super::adaptive::{AdaptiveLimit, LimitReason, LimitTicket, Load};
 use super::circuit::AttemptKind;
 use crate::model::destination::LaneLimits;
 use crate::model::destination_lane::LaneClass;
 use crate::model::time::Timestamp;
+
+/// The limits grow by the clock only while writes have at least this timeout. With a shorter one, such as the default for
+/// messages, even an API that has merely slowed down would get hundreds of them twice.
+const FAST_WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 /// What one attempt needs of a lane's limits.
 #[derive(Debug, Clone, Copy)]
@@ -188,6 +194,9 @@ impl SharedLimits {
                 AttemptKind::Probe => limit.end_probe(ticket, load, now),
             }
         }
+        if permit.is_write && matches!(load, Load::Answered { timeout, .. } if timeout < FAST_WRITE_TIMEOUT_MIN) {
+            self.forfeit_record();
+        }
     }
 
     /// Notes that the endpoint allows no more attempts of some kind although this limit may have room, as when it
@@ -200,8 +209,25 @@ impl SharedLimits {
         self.adaptive_writes.note_saturated(now);
     }
 
-    /// Notes that no message waits. A raised limit that is hardly in use then returns to its initial value, because the
-    /// next burst may call slower parts of the API.
+    /// Returns when the clock will next raise an adaptive limit.
+    pub fn grows_at(&self) -> Option<Timestamp> {
+        self.adaptive.grows_at().into_iter().chain(self.adaptive_writes.grows_at()).min()
+    }
+
+    /// Raises the adaptive limits for which that is due.
+    pub(super) fn grow(&mut self, now: Timestamp) {
+        for limit in [&mut self.adaptive, &mut self.adaptive_writes] {
+            self.is_waiting_for_room &= !limit.grow(now);
+        }
+    }
+
+    /// Keeps the adaptive limits from growing by the clock until the API has earned that again.
+    pub(super) fn forfeit_record(&mut self) {
+        self.adaptive.forfeit_record();
+        self.adaptive_writes.forfeit_record();
+    }
+
+    /// Notes that no message waits. A raised limit that is hardly in use then returns to its initial value.
     pub(super) fn note_no_backlog(&mut self) {
         self.adaptive.note_no_backlog(self.in_flight());
         self.adaptive_writes.note_no_backlog(self.writes);

@@ -143,6 +143,29 @@ async fn limit_follows_the_api_and_says_why() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// An API that has just answered many writes gets more than the initial limit before it answers any of the next burst.
+#[tokio::test(flavor = "multi_thread")]
+async fn limit_grows_by_the_clock_once_the_api_has_a_record() -> anyhow::Result<()> {
+    const WRITES: usize = 200;
+    let env = TestEnv::with_api_settings("deadline_ms = 300_000", "").await?;
+    let burst = async |name: &str| {
+        let call = |index| json!({"method": "POST", "path": format!("/{name}/{index}/ok")});
+        let calls = Vec::from_iter((0..WRITES).map(call));
+        env.send_to(TENANT, json!({"key": name, "ops": [{"join": calls}]})).await
+    };
+    burst("quick").await?;
+    env.await_runs("succeeded", 1).await?;
+    env.await_lane("demo/api", |lane| lane["limit"] == 64 && lane["in_flight_messages"] == 0).await?;
+
+    let latch = env.hold("/api/slow/");
+    burst("slow").await?;
+    env.await_requests("/api/slow/", WRITES).await?;
+    latch.open();
+    env.await_runs("succeeded", 2).await?;
+    assert_eq!(env.sent("/api/slow/"), (WRITES, WRITES));
+    Ok(())
+}
+
 /// The timeline's unit tests check the order of turns, from which this follows.
 mod extended {
     use super::*;
