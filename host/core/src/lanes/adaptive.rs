@@ -319,7 +319,7 @@ impl AdaptiveLimit {
 
     /// Returns when [`Self::grow`] will raise the limit, if a fast start waits only for the clock.
     pub(super) fn grows_at(&self) -> Option<Timestamp> {
-        self.round.full_at.and(self.fast_start.as_ref())?.doubles_at(self.limit)
+        self.fast_start.as_ref()?.doubles_at(self.limit, self.round.full_at?)
     }
 
     /// Doubles the limit if that is due. Returns `true` if it has.

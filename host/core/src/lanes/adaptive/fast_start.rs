@@ -104,20 +104,22 @@ impl FastStart {
         })
     }
 
-    fn limit_max(&self) -> u32 {
-        if self.unanswered == 0 { self.ceiling } else { self.ceiling.min(UNANSWERED_MAX) }
+    fn limit_max(&self, at: Timestamp) -> u32 {
+        // A start stays open while its limit is not filled, and by then the first wave may be hours old.
+        let is_answering = self.unanswered == 0 && at <= self.began_at + WINDOW;
+        if is_answering { self.ceiling } else { self.ceiling.min(UNANSWERED_MAX) }
     }
 
-    /// Returns when `limit` may be doubled, or `None` if it is as high as it may be.
-    pub(super) fn doubles_at(&self, limit: u32) -> Option<Timestamp> {
-        (limit < self.limit_max()).then_some(self.doubles_at)
+    /// Returns when `limit`, which was filled at `full_at`, may be doubled, or `None` if it is as high as it may be.
+    pub(super) fn doubles_at(&self, limit: u32, full_at: Timestamp) -> Option<Timestamp> {
+        (limit < self.limit_max(full_at)).then_some(self.doubles_at)
     }
 
     /// Returns the limit that follows `limit`.
     pub(super) fn double(&mut self, record: &mut Record, limit: u32, now: Timestamp) -> u32 {
         self.doubles_at = now + DOUBLING_TIME;
         record.fast_until = now + WINDOW;
-        self.limit_max().min(2 * limit)
+        self.limit_max(now).clamp(limit, 2 * limit)
     }
 
     /// Allows no further doubling.

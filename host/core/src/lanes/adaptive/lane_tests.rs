@@ -448,6 +448,17 @@ fn api_that_hangs_holds_a_bounded_number_of_writes() {
     }
 }
 
+/// Prompt answers lift the bound of 512 only for the burst that has got them.
+#[test]
+fn hang_long_after_a_fast_start_has_the_same_bound() {
+    // The traffic needs about a hundred permits, so the limit doubles once and is not filled again until the hang.
+    let outage = Some((20_000..DURATION_MS_MAX, Reply::After(WRITE_TIMEOUT_MS)));
+    let traffic = Scenario { interval_ms: 5, outage, gateway_ms: Some(30_000), ..flows(5_000, 1, 500) };
+    for report in runs_after(&[quick()], &traffic) {
+        assert_eq!(report.most_in_flight, 512);
+    }
+}
+
 /// An API gets no fast start unless its last outcomes were good.
 #[test]
 fn error_costs_an_api_its_record() {
