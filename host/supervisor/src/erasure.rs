@@ -8,23 +8,22 @@ use std::time::Duration;
 use forebay_platform::env;
 use forebay_store::{ErasureRound, Store};
 
+use super::job::Job;
+
 /// Interval at which a host looks for an erasure that another has left unfinished, or retries after a failure.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause while an erasure waits for others, such as a request of an erased run that is still in flight, the host that
 /// delivers its messages, or the object store that has its large responses.
 const WAIT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs until the task is aborted.
-pub(super) async fn run(store: Store) {
-    loop {
-        tokio::select! {
-            () = store.retention().erasure_begun() => {}
-            () = store.pause(POLL_INTERVAL) => {}
-        }
+pub(super) struct Erasures(pub(super) Store);
+
+impl Job for Erasures {
+    async fn round(&mut self) -> Duration {
         // After the database was restored or has lost commits, an operator can hold all work in order to examine it.
-        // Nothing is deleted during such a hold.
-        while !store.tenants().directory().is_on_hold() {
-            match store.retention().advance_erasures().await {
+        // Nothing is deleted during such a hold (REW-8).
+        while !self.0.tenants().directory().is_on_hold() {
+            match self.0.retention().advance_erasures().await {
                 Ok(ErasureRound::Progressed) => {}
                 Ok(ErasureRound::Waiting) => env::sleep(WAIT_INTERVAL).await,
                 Ok(ErasureRound::Idle) => break,
@@ -33,6 +32,14 @@ pub(super) async fn run(store: Store) {
                     break;
                 }
             }
+        }
+        POLL_INTERVAL
+    }
+
+    async fn pause(&mut self, duration: Duration) {
+        tokio::select! {
+            () = self.0.retention().erasure_begun() => {}
+            () = self.0.pause(duration) => {}
         }
     }
 }

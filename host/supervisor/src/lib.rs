@@ -29,9 +29,9 @@ mod dry_run;
 mod erasure;
 mod error;
 pub mod history;
+mod job;
 mod loader;
 pub mod operational_events;
-mod patrol;
 mod peers;
 mod playback;
 mod pool;
@@ -94,8 +94,9 @@ use tokio_util::sync::CancellationToken;
 pub use watchdog::Watchdog;
 
 use self::connections::ConnectionRunner;
+use self::erasure::Erasures;
+use self::job::{Job, probe};
 use self::loader::Loader;
-use self::patrol::{Patrol, Wakeup, probe};
 use self::peers::{Peers, Roster};
 use self::pools::Pools;
 use self::reconciler::Reconciler;
@@ -105,6 +106,7 @@ use self::schedules::ScheduleRunner;
 use self::start::Staged;
 use self::sweeper::Sweeper;
 use self::tasks::TaskSet;
+use self::wind_down::WindDown;
 
 /// Interval at which a lasting stall is logged again.
 const STALL_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -293,12 +295,14 @@ impl Supervisor {
         let staged = start::install_packs(&deps.store, routes, rollouts, packs, roster).await?;
         supervisor.check_preconditions().await;
         reconciler.reconcile().await?;
-        tasks.track(env::spawn("supervisor", patrol::run(supervisor.clone(), env::deadline(Duration::ZERO))));
+        let patrol = Patrol { supervisor: supervisor.clone(), due_at: env::instant() };
+        tasks.track(env::spawn("supervisor", patrol.repeat_after(options.reconcile_interval)));
         tasks.track(env::spawn("generations", Arc::clone(reconciler).follow_work()));
-        tasks.track(env::spawn("erasure", erasure::run(deps.store.clone())));
+        tasks.track(env::spawn("erasure", Erasures(deps.store.clone()).repeat_after(erasure::POLL_INTERVAL)));
         tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
         // This ends the outstanding steps and children of runs that have ended, if they were too many for one commit.
-        tasks.track(env::spawn("wind-down", wind_down::run(deps.store.clone(), deps.env.clone())));
+        let wind_down = WindDown { store: deps.store.clone(), env: deps.env.clone(), failures: 0 };
+        tasks.track(env::spawn("wind-down", wind_down.repeat()));
         let runner = ConnectionRunner::new(
             deps.store.clone(),
             deps.env.clone(),
@@ -609,33 +613,36 @@ impl Supervisor {
     }
 }
 
-// `patrol::run` calls `round` after each pause. While the supervisor is settled, it calls `idle_round` instead until
-// the returned time, so that an idle host makes almost no queries.
-impl Patrol for Supervisor {
-    async fn pause(&self) -> Wakeup {
-        tokio::select! {
-            () = self.shared.stop.cancelled() => Wakeup::Stopped,
-            () = env::sleep(self.shared.options.reconcile_interval) => Wakeup::Elapsed,
-            () = self.shared.wakeup.notified() => Wakeup::Requested,
-        }
-    }
+/// The job that runs the supervisor's tick. It skips the queries while they could find nothing new, so that an idle host
+/// causes almost no load.
+struct Patrol {
+    supervisor: Supervisor,
+    /// When the next tick is due even if nothing changes.
+    due_at: Instant,
+}
 
-    /// Returns `true` if the database is reachable and has not changed lately, and all preconditions are met.
-    fn is_settled(&self) -> bool {
-        let Shared { deps, pools, state, .. } = &*self.shared;
+impl Job for Patrol {
+    async fn round(&mut self) -> Duration {
+        let Shared { options, deps, pools, probes, state, .. } = &*self.supervisor.shared;
         let is_reachable = state.lock().store_error.is_none();
-        is_reachable && deps.store.is_quiet() && pools.preconditions().are_settled()
+        let is_settled = is_reachable && deps.store.is_quiet() && pools.preconditions().are_settled();
+        if is_settled && !env::has_passed(self.due_at) {
+            pools.maintain(probes.measure(ProbeStatus::Succeeded));
+            self.supervisor.report_stalls();
+            self.supervisor.record_guest_metrics();
+        } else {
+            self.due_at = env::deadline(Store::QUIET_POLL_INTERVAL);
+            self.supervisor.tick().await;
+        }
+        options.reconcile_interval
     }
 
-    async fn round(&mut self) -> Instant {
-        let due_at = env::deadline(Store::QUIET_POLL_INTERVAL);
-        self.tick().await;
-        due_at
-    }
-
-    fn idle_round(&mut self) {
-        self.shared.pools.maintain(self.shared.probes.measure(ProbeStatus::Succeeded));
-        self.report_stalls();
-        self.record_guest_metrics();
+    async fn pause(&mut self, duration: Duration) {
+        tokio::select! {
+            // No tick starts while the host drains, which aborts this task.
+            () = self.supervisor.shared.stop.cancelled() => std::future::pending::<()>().await,
+            () = env::sleep(duration) => {}
+            () = self.supervisor.shared.wakeup.notified() => self.due_at = env::instant(),
+        }
     }
 }

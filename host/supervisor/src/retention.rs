@@ -29,7 +29,7 @@ use forebay_api::{DeletedRows, Retention, RetentionDays, RetentionPass, Retentio
 use forebay_core::health::Finding;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
-use forebay_platform::env::{self, Env};
+use forebay_platform::env::Env;
 use forebay_store::{ClosedGenerations, RetentionCategory, Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
@@ -37,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::pace::{Pace, PageReport};
 use self::stage::{Stage, StagePage};
+use super::job::Job;
 
 /// Interval between passes that find nothing.
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(600);
@@ -159,6 +160,14 @@ pub struct RetentionProgress {
     pub removed: DeletedRows,
 }
 
+impl Job for RetentionTask {
+    async fn round(&mut self) -> Duration {
+        let pause = self.tick().await;
+        // A long pause is cut short, so that `tick` notices a clock jump or a requested pass.
+        if self.progress().phase == RetentionPhase::Deleting { pause } else { pause.min(CLOCK_CHECK_INTERVAL) }
+    }
+}
+
 impl RetentionTask {
     /// Creates the task. Call [`run`](Self::run) to start it.
     pub fn new(options: RetentionOptions, store: Store, env: Env) -> Self {
@@ -173,20 +182,7 @@ impl RetentionTask {
     /// Runs until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         gauge!(LAG).set(0.0);
-        loop {
-            let mut pause = tokio::select! {
-                () = stop.cancelled() => return,
-                pause = self.tick() => pause,
-            };
-            // A long pause is cut short, so that `tick` notices a clock jump or a requested pass.
-            if self.progress().phase != RetentionPhase::Deleting {
-                pause = pause.min(CLOCK_CHECK_INTERVAL);
-            }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = env::sleep(pause) => {}
-            }
-        }
+        stop.run_until_cancelled(self.repeat()).await;
     }
 
     /// Processes one page if one is due, and returns the time to wait before the next call.

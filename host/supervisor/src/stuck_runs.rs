@@ -23,6 +23,8 @@ use forebay_publisher::destinations::DestinationRegistry;
 use forebay_store::{STUCK_AFTER, Store, StoreError};
 use forebay_timeline::Timeline;
 
+use super::job::Job;
+
 /// Pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of pages that a round reads of the failing requests, and again of each shard with a blocked lane.
@@ -45,6 +47,19 @@ pub struct StuckRunSearch {
     blocked_since: BTreeMap<(ShardId, EndpointName), Timestamp>,
 }
 
+impl Job for StuckRunSearch {
+    async fn round(&mut self) -> Duration {
+        if let Err(error) = self.search().await {
+            tracing::warn!(%error, "failed to look for stuck runs; retrying");
+        }
+        ROUND_INTERVAL
+    }
+
+    async fn pause(&mut self, duration: Duration) {
+        self.store.pause(duration).await;
+    }
+}
+
 impl StuckRunSearch {
     /// Creates a search that begins with the oldest requests.
     pub fn new(store: Store, timeline: Timeline, destinations: DestinationRegistry, env: Env) -> Self {
@@ -61,20 +76,10 @@ impl StuckRunSearch {
 
     /// Runs forever.
     pub async fn run(self) {
-        tokio::join!(review_waits(self.store.clone(), self.env.clone()), self.search());
+        tokio::join!(review_waits(self.store.clone(), self.env.clone()), self.repeat_after(ROUND_INTERVAL));
     }
 
-    async fn search(mut self) {
-        loop {
-            // Unlike a plain sleep, this waits longer while the store is quiet, so that an idle host polls less.
-            self.store.pause(ROUND_INTERVAL).await;
-            if let Err(error) = self.round().await {
-                tracing::warn!(%error, "failed to look for stuck runs; retrying");
-            }
-        }
-    }
-
-    async fn round(&mut self) -> Result<(), StoreError> {
+    async fn search(&mut self) -> Result<(), StoreError> {
         if self.store.messages().notification_destination().is_some() {
             for _ in 0..ROUND_PAGES_MAX {
                 let watchdog = self.store.watchdog();

@@ -18,12 +18,14 @@ use forebay_core::model::work_item::WorkState;
 use forebay_executor::service::WorkItemService;
 use forebay_executor::stubs::{DisabledTransport, NoopFlow};
 use forebay_executor::testing::{Harness, manifest};
+use forebay_platform::env;
 use forebay_publisher::StepLanes;
 use forebay_store::testing::{pack, tenant};
 use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, PackFile};
 use tokio::runtime::Handle;
 
-use super::{SuperviseError, SuperviseOptions, Supervisor, SupervisorDeps};
+use super::job::Job;
+use super::{Patrol, SuperviseError, SuperviseOptions, Supervisor, SupervisorDeps};
 
 fn options() -> SuperviseOptions {
     SuperviseOptions { tenants: [(tenant(), 1)].into_iter().collect(), ..SuperviseOptions::default() }
@@ -53,6 +55,14 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         databases: None,
         guest_runtime: Handle::current(),
     }
+}
+
+/// Waits as between two ticks. Returns `true` if the next has become due, even though nothing has changed.
+async fn pause_patrol(supervisor: &Supervisor) -> bool {
+    let due_at = env::deadline(forebay_store::Store::QUIET_POLL_INTERVAL);
+    let mut patrol = Patrol { supervisor: supervisor.clone(), due_at };
+    patrol.pause(options().reconcile_interval).await;
+    env::has_passed(patrol.due_at)
 }
 
 /// Deactivates the harness's placeholder pack, which has no valid component.

@@ -38,7 +38,7 @@ use forebay_wasm::latest_tick;
 use metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 use tokio::time::{Instant, timeout};
 
-use super::patrol::{self, Patrol, Wakeup, probe};
+use super::job::{Job, probe};
 use super::preconditions::Verdict;
 use super::{SchedulePlanner, Supervisor};
 
@@ -72,6 +72,8 @@ pub struct Watchdog {
     store: Store,
     timeline: Timeline,
     shards: ShardWatchdog,
+    /// Until then, a round makes no queries while the store is quiet.
+    due_at: Instant,
     queues: BTreeMap<PackName, Stopwatch<QueuePosition>>,
     /// Where the scan of the waiting runs continues in the next round.
     waiting: WaitingCursor,
@@ -95,31 +97,20 @@ pub struct Watchdog {
     failing_requests: Option<Finding>,
 }
 
-impl Patrol for Watchdog {
-    async fn pause(&self) -> Wakeup {
-        env::sleep(ROUND_INTERVAL).await;
-        Wakeup::Elapsed
-    }
-
-    fn is_settled(&self) -> bool {
-        self.store.is_quiet()
-    }
-
-    async fn round(&mut self) -> Instant {
-        // An incomplete round is repeated even if the store is quiet.
-        let mut due_at = env::deadline(Duration::ZERO);
-        // The store reports its own failures. Ages stand still in the meantime.
-        match timeout(ROUND_TIMEOUT, self.check_stages()).await {
-            Ok(Ok(next)) => due_at = next,
-            Ok(Err(error)) => tracing::debug!(%error, "watchdog round failed"),
-            Err(_) => tracing::warn!("watchdog round timed out"),
+impl Job for Watchdog {
+    async fn round(&mut self) -> Duration {
+        if env::has_passed(self.due_at) || !self.store.is_quiet() {
+            // An incomplete round is repeated even if the store is quiet.
+            self.due_at = env::instant();
+            // The store reports its own failures. Ages stand still in the meantime.
+            match timeout(ROUND_TIMEOUT, self.check_stages()).await {
+                Ok(Ok(next)) => self.due_at = next,
+                Ok(Err(error)) => tracing::debug!(%error, "watchdog round failed"),
+                Err(_) => tracing::warn!("watchdog round timed out"),
+            }
         }
         self.publish_findings();
-        due_at
-    }
-
-    fn idle_round(&mut self) {
-        self.publish_findings();
+        ROUND_INTERVAL
     }
 }
 
@@ -137,6 +128,7 @@ impl Watchdog {
             supervisor,
             store,
             timeline,
+            due_at: env::instant(),
             queues: BTreeMap::new(),
             waiting: WaitingCursor::default(),
             stuck: Vec::new(),
@@ -153,9 +145,8 @@ impl Watchdog {
     }
 
     /// Runs rounds until the task is aborted.
-    pub async fn run(mut self) {
-        let due_at = self.round().await;
-        patrol::run(self, due_at).await;
+    pub async fn run(self) {
+        self.repeat().await;
     }
 
     /// Hands the current findings to readiness.

@@ -13,27 +13,38 @@ use forebay_platform::env::Env;
 use forebay_store::handles::Journals;
 use forebay_store::{Store, StoreError};
 
+use super::job::Job;
+
 /// Keeps the task from spinning on a run that another transaction has locked.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Number of consecutive failures after which one is logged. A brief outage is already reported by the store's probe.
 const FAILURES_PER_LOG_LINE: u64 = 120;
 
-/// Runs until the task is aborted.
-pub(super) async fn run(store: Store, env: Env) {
-    let mut failures = 0;
-    loop {
-        let result = advance(&store, &env).await;
-        failures = if result.is_ok() { 0 } else { failures + 1 };
+pub(super) struct WindDown {
+    pub(super) store: Store,
+    pub(super) env: Env,
+    /// Number of consecutive rounds that have failed.
+    pub(super) failures: u64,
+}
+
+impl Job for WindDown {
+    async fn round(&mut self) -> Duration {
+        let result = advance(&self.store, &self.env).await;
+        self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
         if let Err(error) = &result
-            && failures % FAILURES_PER_LOG_LINE == 0
+            && self.failures.is_multiple_of(FAILURES_PER_LOG_LINE)
         {
-            tracing::warn!(%error, failures, "failed to wake runs or to end their steps; will retry");
+            tracing::warn!(%error, failures = self.failures, "failed to wake runs or to end their steps; will retry");
         }
+        result.unwrap_or(Journals::WAKE_POLL_INTERVAL)
+    }
+
+    async fn pause(&mut self, duration: Duration) {
         tokio::select! {
             biased;
             // A run has begun to wait with a timer that is too short for the next poll.
-            () = store.journals().short_timer_set() => {}
-            () = store.pause_between(Journals::WAKE_POLL_INTERVAL, result.unwrap_or(Journals::WAKE_POLL_INTERVAL)) => {}
+            () = self.store.journals().short_timer_set() => {}
+            () = self.store.pause_between(Journals::WAKE_POLL_INTERVAL, duration) => {}
         }
     }
 }

@@ -16,7 +16,6 @@ use forebay_store::Store;
 use forebay_store::testing::RawConnection;
 
 use super::*;
-use crate::patrol::{Patrol, Wakeup};
 
 async fn start_supervisor(harness: &Harness) -> Supervisor {
     start_with(harness, deps(harness)).await
@@ -158,9 +157,9 @@ async fn incomplete_coverage_scan_wakes_the_patrol() {
     let spread = "UPDATE event SET ordinal = ordinal + 1000000 WHERE ordinal = (SELECT max(ordinal) FROM event)";
     tampering(&harness).await.execute(spread).await;
     tokio::time::pause();
-    let patrol = Sleeper::new(supervisor.pause());
+    let patrol = Sleeper::new(pause_patrol(&supervisor));
     without_timers(supervisor.check_preconditions()).await;
-    assert!(matches!(patrol.finish(), Wakeup::Requested));
+    assert!(patrol.finish());
 }
 
 #[tokio::test]

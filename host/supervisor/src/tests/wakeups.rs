@@ -7,7 +7,7 @@ use forebay_platform::env::wakeups::{Sleeper, without_timers};
 use forebay_store::ErasureSelector;
 
 use super::*;
-use crate::patrol::{Patrol, Wakeup};
+use crate::erasure::{self, Erasures};
 
 fn register(supervisor: &Supervisor, generation: GenerationNumber) {
     let flow = Arc::new(NoopFlow::new(Arc::new(manifest(FailedHeadPolicy::DEFAULT))));
@@ -19,14 +19,14 @@ async fn request_wakes_the_patrol_and_the_schedules() {
     let harness = Harness::new().await;
     let supervisor = Supervisor::new(options(), deps(&harness));
     tokio::time::pause();
-    let patrol = Sleeper::new(supervisor.pause());
+    let patrol = Sleeper::new(pause_patrol(&supervisor));
     supervisor.request_load(&pack(), harness.generation);
-    assert!(matches!(patrol.finish(), Wakeup::Requested));
+    assert!(patrol.finish());
 
-    let patrol = Sleeper::new(supervisor.pause());
+    let patrol = Sleeper::new(pause_patrol(&supervisor));
     let schedules = Sleeper::new(supervisor.shared.restart_schedules.notified());
     supervisor.reconcile_everything();
-    assert!(matches!(patrol.finish(), Wakeup::Requested));
+    assert!(patrol.finish());
     schedules.finish();
 }
 
@@ -74,7 +74,7 @@ async fn begun_erasure_wakes_its_task() {
     let harness = Harness::new().await;
     let [id] = harness.enqueue(["a"]).await;
     tokio::time::pause();
-    let task = Sleeper::new(crate::erasure::run(harness.store.clone()));
+    let task = Sleeper::new(Erasures(harness.store.clone()).repeat_after(erasure::POLL_INTERVAL));
     without_timers(harness.store.retention().begin_erasure(&ErasureSelector::Run(None, id))).await.unwrap();
     assert!(task.is_woken());
 }
