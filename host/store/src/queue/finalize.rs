@@ -15,16 +15,20 @@
 //! items before it have left its lanes. A [`Continuation`] has none either. Its epoch shows that nobody has claimed the
 //! item, and its outcomes can be recorded only once.
 //!
+//! `locks` reads the rows of a group, a [`Plan`] decides every finish, and `write` stores the result.
+//!
 //! A group takes three round trips: lock the items, the states that they change and the steps that they continued
 //! with; lock their lanes and read the successors; then write and commit. Runs that only suspend skip the second. On
 //! a server, children that end take one more to lock their parents. So does the `fence` of a connection's runs.
 
 mod fence;
 pub(crate) mod item_update;
+mod locks;
 mod overtaken;
 pub(crate) mod renewal;
+mod write;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use forebay_core::model::account::{AccountStamp, Accounts};
@@ -40,28 +44,26 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::tags::Tags;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
-use forebay_sql::{Lock, ReadBatch, ReadHandle, SqlError, query, row_struct};
+use forebay_core::model::work_item::WorkState;
+use forebay_sql::{ReadBatch, SqlError, row_struct};
 
 use self::item_update::ItemUpdate;
+use self::locks::{FinishReads, lock_parents, parents_to_wake};
+use self::write::Written;
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome};
-use super::handoff::{self, Handoff};
+use super::handoff::Handoff;
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
-use super::{readings, tags};
-use crate::catalog::blobs::references;
-use crate::commit::transaction::effects::Ending;
 use crate::commit::transaction::emitted::EmittedMessage;
-use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Results, Scope, Transaction};
 use crate::delivery::messages::transitions::{MessageSet, OwnerRequest};
 use crate::delivery::shards::ShardSet;
+use crate::flows::RunChanges;
 use crate::flows::direct::InFlight;
 use crate::flows::journal::{Admissions, DirectAdmission, FinishedStep};
 use crate::flows::logs::StoredLogs;
 use crate::flows::records::LockedRecords;
-use crate::flows::{self, RunChanges};
 
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
@@ -74,9 +76,6 @@ pub(crate) const LOAD: &str = "
         CASE WHEN action IS NOT NULL THEN (SELECT source_key FROM event WHERE event.id = event_id) END AS timer_source,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
-
-const LOCK_PARENT: &str = "
-    SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 row_struct! {
     /// The WorkItem columns needed for finalization.
@@ -123,7 +122,7 @@ row_struct! {
     }
 }
 
-/// The changes that a group of finishes makes.
+/// The changes that a group of finishes makes. They are decided in memory, without changing the transaction.
 struct Plan<'s> {
     /// Locked rows that no finish has taken yet.
     rows: HashMap<WorkItemId, LockedItem>,
@@ -137,41 +136,11 @@ struct Plan<'s> {
     direct: InFlight,
     /// The outcomes of those steps, if the continuation applies.
     finished: Vec<FinishedStep>,
+    /// The storage that each of those outcomes takes.
+    outcome_usage: Vec<(TenantName, Usage)>,
     admissions: Admissions,
     /// The database's time, if claims use its clock.
     database_now: Option<Timestamp>,
-}
-
-/// The queries of a group's first round trip.
-struct FinishReads {
-    messages: ReadHandle,
-    items: ReadHandle,
-    direct: ReadHandle,
-    logs: ReadHandle,
-    states: ReadHandle,
-}
-
-impl FinishReads {
-    fn add(reads: &mut ReadBatch, attempts: &[Attempt<Finish>]) -> Self {
-        let finishes = || attempts.iter().map(|attempt| &attempt.request);
-        let mut message_ids = Vec::new();
-        let mut direct_attempts = Vec::new();
-        for outcome in finishes().flat_map(Finish::outcomes) {
-            match outcome.direct {
-                Some(attempt) => direct_attempts.push(attempt),
-                None => message_ids.push(outcome.record.id),
-            }
-        }
-        // Messages are locked before WorkItems, as when outcomes are recorded on their own.
-        let messages = MessageSet::lock(reads, message_ids);
-        let items = lock_items(reads, finishes().flat_map(item_ids).collect());
-        // The lock on a WorkItem protects the rows of its steps, so they are read after it is taken.
-        let direct = InFlight::read(reads, direct_attempts.into_iter());
-        let logs = StoredLogs::read(reads, finishes().flat_map(Finish::logging_items).collect());
-        let changed_states = finishes().flat_map(Finish::changes).filter_map(|changes| changes.state.as_ref());
-        let states = LockedRecords::lock(reads, changed_states.map(|(id, _)| id));
-        Self { messages, items, direct, logs, states }
-    }
 }
 
 /// Applies finishes in order. Returns their results and the emitted messages, which the caller must store.
@@ -236,6 +205,7 @@ pub(crate) async fn finish(
         messages,
         direct: InFlight::receive(&locked, handles.direct)?,
         finished: Vec::new(),
+        outcome_usage: Vec::new(),
         admissions: Admissions::new(),
         database_now,
     };
@@ -249,48 +219,11 @@ pub(crate) async fn finish(
         }
     }
 
-    write_logs(tx, logs, &mut plan.updates);
-    let Plan { updates, finished, admissions, lanes, handoffs, .. } = plan;
-    for (index, item) in write(tx, updates, finished, admissions, lanes, states, handoffs).await? {
+    let Written { successors, emitted } = plan.write(tx, logs, states).await?;
+    for (index, item) in successors {
         results[index] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
-    plan.messages.save(tx).await?;
-    // A message with an action is a timer. The blobs (stored response bodies) that its input names must be kept for the
-    // run that it will start.
-    for timer in plan.emitted.iter().filter(|emitted| emitted.message.action.is_some()) {
-        references::add(tx, timer.message.id.as_bytes(), &timer.tenant, &timer.message.body).await?;
-    }
-    Ok((results, plan.emitted))
-}
-
-/// Returns the parents that wait for the items that `finish` may end.
-fn parents_to_wake(finish: &Finish, rows: &HashMap<WorkItemId, LockedItem>) -> impl Iterator<Item = WorkItemId> {
-    let ends = matches!(finish.disposition, Disposition::Done { .. } | Disposition::Dead { .. });
-    item_ids(finish).filter_map(move |id| if ends { rows.get(&id)?.awaited_by } else { None })
-}
-
-/// Locks `parents`, and returns those that were skipped. Waiting for them would often deadlock, because their group may
-/// need a parent that is among the `rows` of this one.
-async fn lock_parents(
-    tx: &mut Transaction<'_>,
-    parents: BTreeSet<WorkItemId>,
-    rows: &HashMap<WorkItemId, LockedItem>,
-    on_busy: OnBusy,
-) -> Result<BTreeSet<WorkItemId>, SqlError> {
-    if !tx.connection.engine().is_server() {
-        return Ok(BTreeSet::new());
-    }
-    // If all items are children of one parent, skipping it would defer the whole group, so it waits instead.
-    let are_siblings = parents.len() == 1 && rows.values().all(|row| row.awaited_by.as_ref() == parents.first());
-    let lock = if on_busy == OnBusy::Wait || are_siblings { Lock::Update } else { Lock::SkipLocked };
-    let mut reads = ReadBatch::default();
-    let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(lock)));
-    // The locking read omits both busy and missing parents. A plain read tells them apart.
-    let existing = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(Lock::None)));
-    let results = reads.fetch(&mut tx.connection).await?;
-    let locked = BTreeSet::from_iter(results.read(locked)?);
-    let existing = BTreeSet::from_iter(results.read(existing)?);
-    Ok(&existing - &locked)
+    Ok((results, emitted))
 }
 
 /// An item that stays in its lanes does not lock them.
@@ -313,7 +246,7 @@ impl Plan<'_> {
     }
 
     /// Adds the finish with the given index in the group.
-    fn add(&mut self, tx: &mut Transaction<'_>, index: usize, mut finish: Finish) -> Result<FinishOutcome, SqlError> {
+    fn add(&mut self, tx: &Transaction<'_>, index: usize, mut finish: Finish) -> Result<FinishOutcome, SqlError> {
         let head = match &finish.authority {
             FinishAuthority::Lease(lease) => self.take_leased(&finish, *lease),
             FinishAuthority::Continuation(continuation) => self.take_resident(tx, &finish, continuation),
@@ -388,7 +321,7 @@ impl Plan<'_> {
     /// Records the outcomes of a continuation, and takes its row as if they had made it ready and it had been claimed.
     fn take_resident(
         &mut self,
-        tx: &mut Transaction<'_>,
+        tx: &Transaction<'_>,
         finish: &Finish,
         Continuation { generation, outcomes }: &Continuation,
     ) -> Option<LockedItem> {
@@ -421,7 +354,7 @@ impl Plan<'_> {
             };
             let step = step.expect("an awaited response ends its step");
             let bytes = outcome_bytes(&step.outcome);
-            tx.usage.add(&row.tenant, Usage::bytes(bytes));
+            self.outcome_usage.push((row.tenant.clone(), Usage::bytes(bytes)));
             row.journal_bytes += bytes;
             self.finished.push(step);
         }
@@ -507,60 +440,6 @@ impl Plan<'_> {
     }
 }
 
-/// Stores the logs of `updates`, and tells each by how much its log has grown.
-fn write_logs(tx: &mut Transaction<'_>, mut logs: StoredLogs, updates: &mut [ItemUpdate]) {
-    for update in updates {
-        if let Some(RunChanges { work_item, changes, .. }) = &mut update.changes {
-            update.log_bytes = logs.add(*work_item, std::mem::take(&mut changes.log));
-        }
-    }
-    logs.write(tx);
-}
-
-/// Writes the updates and the lanes. Returns each item that a handoff has claimed, with the index of its finish
-/// request.
-async fn write(
-    tx: &mut Transaction<'_>,
-    mut updates: Vec<ItemUpdate>,
-    finished: Vec<FinishedStep>,
-    admissions: Admissions,
-    mut lanes: LockedLanes,
-    states: LockedRecords,
-    handoffs: Vec<Handoff>,
-) -> Result<Vec<(usize, ClaimedWorkItem)>, SqlError> {
-    for update in &updates {
-        tx.count_concluded(&update.row.scope, Some(update.row.state), update.state, update.conclusion);
-        tx.usage.add(&update.row.tenant, update.usage_change());
-        if update.may_notify() {
-            tx.notifications.end(update.row.id);
-        }
-        if update.state.is_terminal() {
-            tx.milestones.push((update.row.id, Milestone::Ended));
-        }
-        tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
-        // Ending a run needs further work only if a parent waits for its outcome, or if it may have left the timer of a
-        // step behind, such as a sleep that has lost a race.
-        if let Some(at) = update.finished_at
-            && (update.row.awaited_by.is_some() || update.has_timers())
-        {
-            tx.effects.end(update.row.id, Ending::Finished, at);
-        }
-    }
-    tx.connection.buffer(updates.iter().filter_map(ItemUpdate::set_rare_columns));
-    tags::write(tx, updates.iter().filter_map(ItemUpdate::tag_change).collect());
-    let changes = updates.iter_mut().filter_map(|update| update.changes.take()).collect();
-    flows::write(tx, changes, finished, admissions, &states).await?;
-    let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
-    // A resident run that was waiting, and now waits again, keeps its state. It needs only a smaller update.
-    let (waiting, updates): (Vec<_>, Vec<_>) = updates.into_iter().partition(ItemUpdate::goes_on_waiting);
-    tx.connection.buffer_exact(waiting.iter().map(ItemUpdate::resize_journal));
-    tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
-    tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| readings::insert(ordinal, reads)));
-    let successors = handoff::supersede(tx, &mut lanes, handoffs).await?;
-    lanes.save(tx);
-    handoff::claim(tx, successors).await
-}
-
 impl LockedItem {
     /// Says where to look for the items that follow this one. A follower is still stored as blocked, so the search must
     /// begin after its own position.
@@ -605,11 +484,4 @@ impl LockedItem {
             now: finish.now,
         })
     }
-}
-
-/// Locks the items in the order of their IDs, as `renew` does, so that the two do not deadlock.
-fn lock_items(reads: &mut ReadBatch, mut ids: Vec<WorkItemId>) -> ReadHandle {
-    ids.sort_unstable();
-    ids.dedup();
-    reads.add(ids.into_iter().map(|id| query!(LOAD, id)))
 }
