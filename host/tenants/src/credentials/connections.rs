@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{Connection, ConnectionCause, ConnectionStatus, CredentialState};
-use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionState};
-use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionState, Transition};
+use forebay_core::model::names::{CredentialName, SecretName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
@@ -128,6 +128,28 @@ impl Credentials {
             id.and_then(|id| self.resources.get(&ResourceKey::new(CONNECTION_KIND, Some(tenant), &id.to_string())));
         let removed = entry.and_then(|entry| describe_removed(&entry)).filter(|_| !self.is_being_erased(tenant));
         removed.ok_or_else(|| unknown_connection(tenant, app, selector))
+    }
+
+    /// Makes a route's secret end with the grant of the connection `id`.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if that has no grant any more, and [`TenantError::Store`] if the store fails.
+    pub async fn attach_route_secret(
+        &self,
+        tenant: &TenantName,
+        id: &ConnectionId,
+        name: &SecretName,
+    ) -> Result<(), TenantError> {
+        self.resources.sync().await?;
+        if self.connection_entry(tenant, id).is_some_and(|entry| entry.route_secrets.contains(name)) {
+            return Ok(());
+        }
+        let register = Transition::Register(name.clone());
+        if !self.resources.store.resources().transition(tenant, id, register, self.env.now()).await? {
+            return Err(TenantError::Conflict(format!("connection `{id}` has been disconnected")));
+        }
+        Ok(self.resources.sync().await?)
     }
 
     /// Returns the credential under which a new grant is offered for `selector`, a name or an ID.
