@@ -35,13 +35,8 @@ use crate::access::reauthenticate;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::operation::{Content, Describe, JsonContent, Operation};
+use crate::operation::{Content, Describe, JsonContent, Operation, PAYLOAD_REQUEST_BYTES_MAX};
 use crate::scope::Caller;
-
-/// Maximum size of a request body, except for pack uploads and sends.
-pub(crate) const REQUEST_BYTES_MAX: usize = 16 * 1_024;
-/// The same for an operation whose body can contain a payload.
-pub(crate) const PAYLOAD_REQUEST_BYTES_MAX: usize = 256 * 1_024;
 
 pub(crate) type Deps = State<AdminDeps>;
 pub(crate) type Reply<T> = Result<Json<T>, ApiError>;

@@ -26,9 +26,13 @@ use utoipa::openapi::{RefOr, Schema};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes::{self, Code};
-use crate::extract::{PAYLOAD_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::scope::{Caller, Role, Scope};
 use crate::tenant_rights;
+
+/// Maximum size of a request body, except for pack uploads and sends.
+pub(crate) const REQUEST_BYTES_MAX: usize = 16 * 1_024;
+/// The same for an operation whose body can contain a payload.
+pub(crate) const PAYLOAD_REQUEST_BYTES_MAX: usize = 256 * 1_024;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -60,7 +60,7 @@ pub(crate) use writer::{NewBlob, WriteError};
 use self::load::ObjectLoad;
 use self::ownership::Ownership;
 use self::spool::Spool;
-use crate::objects::{ObjectLocation, OpenError};
+use crate::objects::{CheckError, ObjectLocation, OpenError, limit};
 
 /// Memory that the tenants share for the buffers of transfers. The responses to requests that write have a second
 /// budget of this size, because they cannot be fetched again without repeating the write.
@@ -367,4 +367,16 @@ impl Blobs {
 /// location.
 fn object_path(id: impl Display) -> ObjectPath {
     id.to_string().into()
+}
+
+/// Returns the size of an object, if it exists.
+async fn size(objects: &dyn ObjectStore, id: impl Display) -> Result<Option<u64>, CheckError> {
+    let path = object_path(id);
+    limit(async {
+        match objects.head(&path).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            result => result.map(|object| Some(object.size)),
+        }
+    })
+    .await
 }

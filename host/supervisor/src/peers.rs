@@ -18,13 +18,13 @@ use std::time::Duration;
 
 use forebay_core::model::ids::HostId;
 use forebay_core::model::names::{DestinationName, PackName};
+use forebay_core::model::pack::{CONFIGURED_VERSION, Manifest};
 use forebay_platform::env::{self, Env};
 use forebay_store::{Generation, InstallMode, Store, StoreError};
 use forebay_tenants::{HostConfiguration, ResourceCache};
 use forebay_wasm::{PackFile, parse_manifest};
 
 use super::rollout::Rollouts;
-use super::start::is_configured;
 
 /// Time for which the file of a host without a heartbeat still counts, unless another host starts.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
@@ -246,4 +246,9 @@ async fn active_forwards(store: &Store) -> Result<Vec<Generation>, StoreError> {
         }
     }
     Ok(forwards)
+}
+
+/// Returns `true` for a forward that was generated from the configuration.
+pub(super) fn is_configured(manifest: &Manifest) -> bool {
+    manifest.forward.is_some() && manifest.version == CONFIGURED_VERSION
 }

@@ -17,13 +17,12 @@ use std::sync::Arc;
 
 use forebay_admission::ActiveGeneration;
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::CONFIGURED_VERSION;
-use forebay_core::model::pack::{GenerationNumber, Manifest};
+use forebay_core::model::pack::GenerationNumber;
 use forebay_store::{Generation, InstallMode, ServingGeneration, Store};
 use forebay_wasm::{PackFile, generation_label, parse_manifest};
 
 use super::SuperviseError;
-use super::peers::Roster;
+use super::peers::{Roster, is_configured};
 use super::rollout::Rollouts;
 use super::routes::Routes;
 
@@ -105,11 +104,6 @@ async fn validate_startup_packs(
     }
     routes.check_conflicts(&generations)?;
     Ok(removed)
-}
-
-/// Returns `true` for a forward that was generated from the configuration.
-pub(super) fn is_configured(manifest: &Manifest) -> bool {
-    manifest.forward.is_some() && manifest.version == CONFIGURED_VERSION
 }
 
 /// Installs a file if it is new. Returns the new generation if it was staged to replace an active one.

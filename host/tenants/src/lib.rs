@@ -24,6 +24,7 @@ mod presets;
 mod quotas;
 mod rate_limiter;
 mod receipts;
+mod registrants;
 mod resources;
 mod rosters;
 mod schedules;

@@ -32,8 +32,8 @@ use crate::TenantError;
 use crate::entry::Entry;
 use crate::hosts::HOST_KIND;
 use crate::keyring::Keyring;
+use crate::registrants::Registrants;
 use crate::rosters::Rosters;
-use crate::secrets::registered::Registrants;
 use crate::turns::Turns;
 
 pub(crate) const LINK_KIND: &str = "link";

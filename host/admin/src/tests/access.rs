@@ -103,6 +103,6 @@ async fn invalid_requests_return_descriptive_errors() {
 async fn oversized_body_is_rejected() {
     let server = TestServer::start().await;
     let path = "/api/v1/messages/msg_00000000000000000000000000000000/reschedule";
-    let response = server.post(path, &" ".repeat(crate::extract::REQUEST_BYTES_MAX + 1)).await;
+    let response = server.post(path, &" ".repeat(crate::operation::REQUEST_BYTES_MAX + 1)).await;
     assert_eq!(response.status, 413);
 }

@@ -37,7 +37,6 @@ use tower::Service;
 use super::channel::{Channel, ChannelIo, Channels};
 use super::guard::{AddressDenied, Guard, canonical};
 use super::meter::Closed;
-use super::pool::{HEAD_BYTES_MAX, HEADERS_MAX};
 use super::proxy::Proxy;
 use super::resolver::Resolver;
 use super::tls::is_authority;
@@ -45,6 +44,11 @@ use super::{find_cause, root_cause};
 use crate::net::{self, Socket};
 use crate::rate_limited_log::RateLimitedLog;
 use crate::{env, offload};
+
+/// Maximum number of headers in an HTTP/1.1 response. hyper allocates 64 bytes times this number for every response.
+pub(super) const HEADERS_MAX: usize = 256;
+/// Maximum size of a response head, in bytes. A larger one is a protocol error.
+pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// Total timeout for DNS, TCP and TLS. Request deadlines are usually shorter; this bounds the pool's background
 /// connects.

@@ -35,7 +35,7 @@ use rustls::ClientConfig;
 use tokio::time::Instant;
 
 use super::channel::{ChannelExecutor, Channels};
-use super::connect::{Connector, Dialer, REQUESTER};
+use super::connect::{Connector, Dialer, HEAD_BYTES_MAX, HEADERS_MAX, REQUESTER};
 use super::incoming::{IncomingBody, Reuse};
 use super::meter::{InUse, Meter};
 use super::outgoing::{Outgoing, Progress};
@@ -43,10 +43,6 @@ use super::tls::ClientIdentity;
 use crate::env;
 use crate::eviction::{EvictionQueue, Ticket};
 
-/// Maximum size of a response head, in bytes. A larger one is a protocol error.
-pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of headers in an HTTP/1.1 response. hyper allocates 64 bytes times this number for every response.
-pub(super) const HEADERS_MAX: usize = 256;
 /// Minimum time between searches for hosts that are due to be retired.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -26,9 +26,8 @@ use object_store::{MultipartId, ObjectMeta, ObjectStoreExt as _};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
-use super::inspection::size;
 use super::ownership::{OwnershipError, Standing};
-use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path};
+use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path, size};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The further pause if the ownership of the location cannot be proved.

@@ -21,15 +21,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::memory::InMemory;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 
-use super::ownership::OwnershipError;
-use super::{Backend, BlobOptions, Blobs, object_path};
+use super::ownership::{OwnershipError, SAMPLE_BLOBS};
+use super::{Backend, BlobOptions, Blobs, object_path, size};
 use crate::objects::{CheckError, ObjectLocation, limit};
 
 /// Name of the findings.
 pub const OBJECTS_CHECK: &str = "object store";
 
-/// Number of the oldest blobs that a running host looks for, and again of the newest.
-pub(super) const SAMPLE_BLOBS: u32 = 32;
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 const IDS_LISTED_MAX: usize = 3;
 
@@ -105,18 +103,6 @@ impl Blobs {
     fn needs_marker(&self) -> bool {
         self.store.is_shared() || matches!(self.backend, Backend::Bucket(_))
     }
-}
-
-/// Returns the size of an object, if it exists.
-pub(super) async fn size(objects: &dyn ObjectStore, id: impl Display) -> Result<Option<u64>, CheckError> {
-    let path = object_path(id);
-    limit(async {
-        match objects.head(&path).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            result => result.map(|object| Some(object.size)),
-        }
-    })
-    .await
 }
 
 /// Returns the part of `catalog` that is not among `objects`.

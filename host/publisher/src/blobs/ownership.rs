@@ -35,9 +35,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::inspection::{SAMPLE_BLOBS, size};
-use super::{BlobOptions, Blobs, OBJECTS_CHECK, object_path};
+use super::{BlobOptions, Blobs, OBJECTS_CHECK, object_path, size};
 use crate::objects::{CheckError, ObjectLocation, OpenError, limit};
+
+/// Number of the oldest blobs that a running host looks for, and again of the newest.
+pub(super) const SAMPLE_BLOBS: u32 = 32;
 
 const OWNER: &str = "owner";
 /// The file in the data directory that has the time of this host's latest renewal.

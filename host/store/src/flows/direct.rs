@@ -25,7 +25,7 @@ use forebay_core::model::step::{StepCall, StepRequest, StepTag};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, ReadHandle, ReadResults, Row, SqlError, corrupt, query, row_struct};
 
-use super::journal::FinishedStep;
+use super::journal::{FinishedStep, decode_epoch};
 use super::resume::LockedRuns;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
@@ -219,11 +219,6 @@ impl DirectAttempt {
         let Self { run: work_item, number, id: message } = self;
         Some(FinishedStep { work_item, number, message, outcome, sent_at: Some(record.sent_at()), at: record.ended_at })
     }
-}
-
-pub(super) fn decode_epoch(row: &Row) -> Result<Option<ShardEpoch>, SqlError> {
-    let Some(shard) = row.get("shard")? else { return Ok(None) };
-    Ok(Some(ShardEpoch { shard, epoch: row.get("admitted_epoch")? }))
 }
 
 /// Restores the message that the step would have had if its lane had not admitted it at once.

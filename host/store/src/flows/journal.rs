@@ -38,7 +38,6 @@ use forebay_sql::{
     Connection, Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query,
 };
 
-use super::direct::decode_epoch;
 use super::{FlowQuery, request_parts};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
@@ -767,4 +766,9 @@ fn decode_finished(row: &Row) -> Result<Option<Finished>, SqlError> {
     let status = row.get("status")?;
     let counts_as = row.get("counts_as")?;
     Ok(Some(Finished { at, sent_at, signal, status, counts_as, bytes: row.get("outcome_bytes")?, outcome }))
+}
+
+pub(super) fn decode_epoch(row: &Row) -> Result<Option<ShardEpoch>, SqlError> {
+    let Some(shard) = row.get("shard")? else { return Ok(None) };
+    Ok(Some(ShardEpoch { shard, epoch: row.get("admitted_epoch")? }))
 }

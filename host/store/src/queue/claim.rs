@@ -58,6 +58,14 @@ pub struct ClaimRequest {
     pub now: Timestamp,
 }
 
+/// Parameters of the lease to grant on claimed rows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseGrant {
+    pub(crate) lease: LeaseToken,
+    pub(crate) lease_duration: Duration,
+    pub(crate) now: Timestamp,
+}
+
 impl ClaimRequest {
     /// Returns the effective row limit.
     pub(crate) fn rows(&self) -> usize {

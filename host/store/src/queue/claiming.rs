@@ -15,18 +15,15 @@
 //!
 //! TiDB cannot skip locks, so claims there wait for each other for one round trip.
 
-use std::time::Duration;
-
-use forebay_core::model::ids::{LeaseToken, WorkItemId};
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
 use super::budget::BudgetRead;
 use super::candidate::{BY_ID, Candidate, DelayedRow, Range, make_ready};
-use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
+use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, LeaseGrant, lease_expired, scopes};
 use super::compat::ownership;
 use super::fairness::ReadyPages;
 use super::ordinal::is_replay;
@@ -47,14 +44,6 @@ pub(crate) const ACQUIRE: &str = "
     FROM {batch} WHERE ordinal = :ordinal AND state = :state AND sort_key = :sort_key AND epoch = :epoch
         AND pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
         AND (projection_key IS NULL OR projection_active_key IS NOT NULL)";
-
-/// Parameters of the lease to grant on claimed rows.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LeaseGrant {
-    pub(crate) lease: LeaseToken,
-    pub(crate) lease_duration: Duration,
-    pub(crate) now: Timestamp,
-}
 
 /// Applies claims in order.
 pub(crate) async fn apply(

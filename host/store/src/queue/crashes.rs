@@ -16,7 +16,7 @@ use forebay_core::model::work_item::{SUSPECT_CRASHES, WorkState};
 use forebay_sql::{SqlError, query};
 
 use super::candidate::Candidate;
-use super::claiming::LeaseGrant;
+use super::claim::LeaseGrant;
 use crate::commit::transaction::Transaction;
 
 /// Time after which a suspect that had to wait for another is looked at again.

@@ -19,7 +19,8 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
 use super::candidate::Candidate;
-use super::claiming::{self, LeaseGrant};
+use super::claim::LeaseGrant;
+use super::claiming;
 use super::compat::ownership::Verdicts;
 use super::finish::SuccessorLease;
 use super::lane::LaneIds;

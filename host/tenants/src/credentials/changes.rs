@@ -16,7 +16,7 @@ use super::app_spec::AppKeys;
 use super::apps::{self, PreviousSecret};
 use super::placement::Offer;
 use super::refresh::Session;
-use super::revealed::{Refusal, Revealed};
+use super::revealed::{Refusal, Revealed, refused};
 use super::variables::endpoints;
 use super::{CredentialId, Credentials, Document, NewGrant, invalid, spec};
 use crate::entry::Entry;
@@ -300,14 +300,6 @@ impl Credentials {
         self.reveal(key, client, &mut document, revealed)?;
         self.retire(key, &replaced, &mut document);
         Ok((document, offer))
-    }
-}
-
-pub(super) fn refused(refusal: Refusal) -> TenantError {
-    match refusal {
-        Refusal::InvalidAccount(problem) => invalid(format!("the account {problem}")),
-        Refusal::InvalidApiUrl(problem) => invalid(format!("the API URL {problem}")),
-        refusal => TenantError::Conflict(refusal.detail()),
     }
 }
 

@@ -4,11 +4,10 @@ use forebay_api::{ConnectionGrant, CredentialSpec, OAuth2Spec};
 use serde_json::Value;
 
 use super::app_spec::{AppKeys, AppSpec};
-use super::changes::refused;
 use super::oauth::{self, Caller, Tokens};
 use super::refresh::Session;
 use super::render::render;
-use super::revealed::Revealed;
+use super::revealed::{Revealed, refused};
 use super::template::{self, CALLBACK_PREFIX, Variables};
 use super::variables::{MissingVariable, callback_variables, check_variables, with_variables};
 use super::{CredentialId, Credentials, Document, NewGrant, invalid};

@@ -283,7 +283,7 @@ impl Credentials {
         let Target { app, mut provider, document } = self.target(id, self.resources.get(&id.key()).as_deref())?;
         let (variables, attempts_left) = match &app {
             AppSpec::Consent(client) => (variables::check_variables(client, &request.variables)?, 1),
-            AppSpec::Form(form) => (fields::check_variables(form, &request.variables)?, form::ATTEMPTS_MAX),
+            AppSpec::Form(form) => (fields::check_variables(form, &request.variables)?, attempts::ATTEMPTS_MAX),
         };
         if let Some(text) = &request.return_url {
             check_return_url(app.keys(), text)?;

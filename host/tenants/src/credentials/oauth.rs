@@ -13,6 +13,7 @@
 
 mod installation;
 mod jwt;
+mod option_error;
 mod refusal;
 mod request;
 mod response;
@@ -38,11 +39,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use self::option_error::OptionError;
 pub(super) use self::refusal::Cause;
 pub(super) use self::request::Provider;
 use self::request::{Parameters, Placeholders};
 pub(super) use self::response::{decode, tokens};
-use self::validation::OptionError;
 pub(super) use self::validation::validate;
 use crate::TenantError;
 

@@ -14,9 +14,8 @@ use serde_json::json;
 
 use super::app_spec::AppKeys;
 use super::apps::account_key;
-use super::changes::refused;
 use super::phases::SavedGrant;
-use super::revealed::Refusal;
+use super::revealed::{Refusal, refused};
 use super::template::Variables;
 use super::{CredentialId, Credentials, Document, app_name};
 use crate::TenantError;

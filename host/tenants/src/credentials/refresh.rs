@@ -23,6 +23,7 @@
 //! - A result is dropped if the operator replaced the grant during the call.
 
 mod idle;
+mod recoveries;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -43,9 +44,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+use self::recoveries::Recoveries;
 use super::aws::AwsKey;
 use super::oauth::{self, Caller, Cause, Grant, TokenError, Tokens};
-use super::rejections::{Recoveries, Rejections};
+use super::rejections::Rejections;
 use super::render::{Rendered, render, spellings};
 use super::{CredentialId, Credentials, Document, app_name};
 use crate::entry::Entry;

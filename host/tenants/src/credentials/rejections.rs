@@ -1,23 +1,18 @@
 //! Notices that an API keeps rejecting a key, or an access token that cannot be refreshed.
 //!
 //! No token request would ever reveal that such a credential has stopped working. Each host therefore counts the
-//! API's rejections in memory, and after [`REJECTIONS_MAX`] in a row stores the *mark* [`Session::is_rejected`], which
-//! the credential's status shows. A rejection may concern only one request, so the mark never postpones requests, and a
-//! success removes it. A key that only some endpoints reject would set and remove the mark all the time, so that is
-//! [limited](Recoveries).
+//! API's rejections in memory, and after [`REJECTIONS_MAX`] in a row stores the *mark*
+//! [`is_rejected`](super::refresh::Session::is_rejected), which the credential's status shows. A rejection may concern
+//! only one request, so the mark never postpones requests, and a success removes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::Duration;
 
 use forebay_api::CredentialSpec;
 use forebay_core::http::Verdict;
-use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::{ResourceKey, ResourceOp};
-use serde::{Deserialize, Serialize};
 
-use super::refresh::Session;
 use super::{ActiveCredential, CredentialId, Credentials, Document};
 use crate::TenantError;
 use crate::entry::Entry;
@@ -25,41 +20,6 @@ use crate::resources::STORE_RETRY_INTERVAL;
 
 /// Number of rejections without a success between them, after which a token is marked.
 const REJECTIONS_MAX: u32 = 3;
-/// A key that has lost its mark this often within [`RECOVERY_PERIOD`] gets no other until that has passed.
-const RECOVERIES_MAX: u32 = 3;
-const RECOVERY_PERIOD: Duration = Duration::from_secs(3_600);
-
-/// The successes that have recently removed the mark from one key.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Recoveries {
-    count: u32,
-    /// The time of the first, as Unix time in milliseconds.
-    since: i64,
-}
-
-impl Session {
-    fn recent_recoveries(&self, now: Timestamp) -> Option<Recoveries> {
-        // The difference counts in both directions, so that a clock that was ahead does not prolong the period.
-        let is_recent = |since: i64| u128::from(now.as_millis().abs_diff(since)) < RECOVERY_PERIOD.as_millis();
-        self.recoveries.filter(|recoveries| is_recent(recoveries.since))
-    }
-
-    /// Returns `true` if the mark differs from `is_rejected`, and [`RECOVERIES_MAX`] allows changing it.
-    fn may_mark(&self, is_rejected: bool, now: Timestamp) -> bool {
-        if is_rejected == self.is_rejected {
-            return false;
-        }
-        !is_rejected || self.recent_recoveries(now).is_none_or(|recoveries| recoveries.count < RECOVERIES_MAX)
-    }
-
-    fn mark(&mut self, is_rejected: bool, now: Timestamp) {
-        self.is_rejected = is_rejected;
-        if !is_rejected {
-            let recent = self.recent_recoveries(now).unwrap_or(Recoveries { count: 0, since: now.as_millis() });
-            self.recoveries = Some(Recoveries { count: recent.count + 1, ..recent });
-        }
-    }
-}
 
 /// Returns the error in the status of a marked credential.
 pub(super) fn error(document: &Document) -> &'static str {

@@ -24,7 +24,8 @@ use serde_json::Value;
 use super::app_spec::AppKeys;
 use super::oauth::Tokens;
 use super::template::{self, Variables};
-use super::{Credentials, Document};
+use super::{Credentials, Document, invalid};
+use crate::TenantError;
 use crate::access::Access;
 
 const ACCOUNT_BYTES_MAX: usize = 255;
@@ -275,4 +276,12 @@ pub(crate) fn rebase(destination: &Uri, api_url: &Uri) -> Uri {
         parts.path_and_query = destination.path_and_query().cloned();
     }
     Uri::from_parts(parts).unwrap_or_else(|_| api_url.clone())
+}
+
+pub(super) fn refused(refusal: Refusal) -> TenantError {
+    match refusal {
+        Refusal::InvalidAccount(problem) => invalid(format!("the account {problem}")),
+        Refusal::InvalidApiUrl(problem) => invalid(format!("the API URL {problem}")),
+        refusal => TenantError::Conflict(refusal.detail()),
+    }
 }

@@ -7,13 +7,13 @@
 //! - Only the host writes these secrets, and each value is masked only at the destinations at which it was registered.
 //! - Neither a webhook nor a response looks at the [own secrets](ResourceKey::route_secret) of another connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use forebay_core::model::account::Owner;
-use forebay_core::model::connection::{ConnectionEntry, ConnectionId, StorageScope};
+use forebay_core::model::connection::{ConnectionId, StorageScope};
 use forebay_core::model::names::{DestinationName, SecretName, TenantName};
 use forebay_platform::env;
 use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret};
@@ -41,43 +41,6 @@ const WINDOWS_MAX: usize = 64;
 pub struct HandshakeWindow {
     /// Unix time in milliseconds.
     ends_at: i64,
-}
-
-/// The connections that have registered each secret. Only `default` connections to different apps can share one.
-#[derive(Default)]
-pub(crate) struct Registrants(BTreeMap<ResourceKey, BTreeSet<Owner>>);
-
-impl Registrants {
-    /// Follows the change of a connection's entry.
-    pub(crate) fn replace(&mut self, old: Option<&Entry>, new: Option<&Entry>) {
-        if let Some((owner, secrets)) = old.and_then(registrations) {
-            for secret in secrets {
-                let owners = self.0.entry(secret.clone()).or_default();
-                owners.remove(&owner);
-                if owners.is_empty() {
-                    self.0.remove(&secret);
-                }
-            }
-        }
-        if let Some((owner, secrets)) = new.and_then(registrations) {
-            for secret in secrets {
-                self.0.entry(secret).or_default().insert(owner.clone());
-            }
-        }
-    }
-
-    /// Returns the owner of the webhooks that `secret` verifies.
-    pub(crate) fn get(&self, secret: &ResourceKey) -> Option<&Owner> {
-        self.0.get(secret)?.first()
-    }
-}
-
-fn registrations(entry: &Entry) -> Option<(Owner, Vec<ResourceKey>)> {
-    let ResourceKey { tenant, name, .. } = &entry.resource.key;
-    let id = name.parse().ok()?;
-    let connection: ConnectionEntry = entry.parse().ok()?;
-    let secrets = ResourceKey::route_secrets(tenant.as_ref()?, &id, &connection);
-    Some((connection.owner(id), secrets))
 }
 
 /// The secret that a request is registering at a destination.

@@ -12,10 +12,12 @@ use forebay_store::{ResourceKey, ResourceOp};
 use serde::{Deserialize, Serialize};
 
 use super::LinkError;
-use super::form::ATTEMPTS_MAX;
 use crate::credentials::forms::FormError;
 use crate::credentials::{CredentialId, Credentials};
 use crate::entry::Entry;
+
+/// How often the form of one link can be submitted. More would let its holder guess keys from the host's address.
+pub(super) const ATTEMPTS_MAX: u32 = 8;
 
 /// The kind of the resources that hold the counts. There is one for each tenant and app.
 pub(super) const ATTEMPTS_KIND: &str = "attempts";

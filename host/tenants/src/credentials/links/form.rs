@@ -24,9 +24,6 @@ use crate::credentials::forms::FormError;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};
 
-/// How often the form of one link can be submitted. More would let its holder guess keys from the host's address.
-pub(super) const ATTEMPTS_MAX: u32 = 8;
-
 type Fields = BTreeMap<String, String>;
 
 impl Credentials {

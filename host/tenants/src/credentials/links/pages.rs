@@ -6,7 +6,6 @@
 //! Their URLs hold secrets, so no response may be cached, framed or sent on as a referrer. They redirect only to URLs
 //! that an operator has chosen.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +18,7 @@ use http::response::Builder;
 use http::{Method, Response, StatusCode};
 use metrics::counter;
 
-use super::visits::Visit;
-use super::{CONSENT_TIMEOUT, Consent, Link, LinkError, Linked, OUTCOMES, identify};
+use super::{CONSENT_TIMEOUT, Consent, Link, LinkError, Linked, OUTCOMES};
 use crate::credentials::oauth::PendingAuthorization;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};
@@ -84,27 +82,6 @@ impl Credentials {
             counter!(OUTCOMES, "outcome" => error.code()).increment(1);
             error_page(start(), &error)
         })
-    }
-
-    async fn serve_callback(
-        self: &Arc<Self>,
-        segment: &str,
-        request: &Parts,
-        body: Bytes,
-    ) -> Result<Response<Bytes>, LinkError> {
-        let query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
-        let query: BTreeMap<String, String> = query.into_owned().collect();
-        let state = query.get("state").ok_or(LinkError::InvalidState)?.clone();
-        let visit = Visit {
-            id: identify(segment, &state).ok_or(LinkError::InvalidState)?,
-            segment: segment.to_owned(),
-            state,
-            cookies: cookies(&request.headers).into_iter().map(str::to_owned).collect(),
-            method: request.method.clone(),
-            query,
-            body,
-        };
-        self.serve_visit(&visit).await
     }
 }
 

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_platform::env;
+use http::request::Parts;
 use http::{Method, Response};
 
-use super::{Link, LinkError, Linked, Stage, is_same_secret, links_key, pages};
+use super::{Link, LinkError, Linked, Stage, identify, is_same_secret, links_key, pages};
 use crate::TenantError;
 use crate::credentials::oauth::PendingAuthorization;
 use crate::credentials::placement::Stored;
@@ -73,8 +74,29 @@ impl Link {
 }
 
 impl Credentials {
+    pub(super) async fn serve_callback(
+        self: &Arc<Self>,
+        segment: &str,
+        request: &Parts,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, LinkError> {
+        let query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
+        let query: BTreeMap<String, String> = query.into_owned().collect();
+        let state = query.get("state").ok_or(LinkError::InvalidState)?.clone();
+        let visit = Visit {
+            id: identify(segment, &state).ok_or(LinkError::InvalidState)?,
+            segment: segment.to_owned(),
+            state,
+            cookies: pages::cookies(&request.headers).into_iter().map(str::to_owned).collect(),
+            method: request.method.clone(),
+            query,
+            body,
+        };
+        self.serve_visit(&visit).await
+    }
+
     /// Responds to a visit, once no other request is making an attempt.
-    pub(super) async fn serve_visit(self: &Arc<Self>, visit: &Visit) -> Result<Response<Bytes>, LinkError> {
+    async fn serve_visit(self: &Arc<Self>, visit: &Visit) -> Result<Response<Bytes>, LinkError> {
         for _ in 0..POLLS_MAX {
             match self.try_visit(visit).await {
                 Err(LinkError::InProgress) => env::sleep(POLL_INTERVAL).await,

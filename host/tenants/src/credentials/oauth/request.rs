@@ -22,7 +22,7 @@ use http::{HeaderName, HeaderValue, Method, Request};
 use serde_json::{Value, json};
 
 use super::jwt::PrivateKey;
-use super::validation::OptionError;
+use super::option_error::OptionError;
 use super::{TokenError, failed};
 use crate::random_token;
 
