@@ -13,13 +13,13 @@ mod body;
 mod channel;
 mod client;
 mod connect;
-mod guard;
 mod incoming;
 mod meter;
 mod outgoing;
 mod pool;
 mod proxy;
 mod resolver;
+mod ssrf;
 mod tls;
 
 #[cfg(any(test, feature = "test-util"))]
@@ -38,10 +38,10 @@ pub use self::connect::{
     ConnectError, Dialer, HTTP2_HINT, UrlRefused, describe_broken_connection, describe_refused_certificate,
     describe_unreadable_head,
 };
-pub use self::guard::{Guard, InvalidNetwork};
 pub use self::incoming::IncomingBody;
 pub use self::pool::{AllowHttp2, Pool, PoolKey, PoolLimits};
 pub use self::proxy::Proxy;
+pub use self::ssrf::{Guard, InvalidNetwork};
 pub use self::tls::{
     CaFileError, ClientIdentity, IdentityError, TlsConfigError, check_ca_file, client_config, default_authorities,
     default_roots,

@@ -23,7 +23,6 @@ mod lifecycle;
 mod presets;
 mod quotas;
 mod rate_limiter;
-mod receipts;
 mod registrants;
 mod resources;
 mod rosters;
@@ -37,6 +36,7 @@ pub mod testing;
 mod tests;
 mod tokens;
 mod turns;
+mod write_receipts;
 
 use std::sync::Arc;
 

@@ -35,10 +35,10 @@ use tokio::time::{Instant, timeout_at};
 use tower::Service;
 
 use super::channel::{Channel, ChannelIo, Channels};
-use super::guard::{AddressDenied, Guard, canonical};
 use super::meter::Closed;
 use super::proxy::Proxy;
 use super::resolver::Resolver;
+use super::ssrf::{AddressDenied, Guard, canonical};
 use super::tls::is_authority;
 use super::{find_cause, root_cause};
 use crate::net::{self, Socket};

@@ -1,8 +1,8 @@
 //! The records of packs: key-value data that flows keep per pack and [`StorageScope`].
 //!
-//! *Shared* records are read and written by a flow's [`step`]s. Their changes are numbered in a [`feed`], in which a
-//! deleted record leaves a *tombstone*. The [`state`] of a source is a record that is loaded before its flow and stored
-//! with the result.
+//! *Shared* records are read and written by a flow's [`step`]s. Their changes are numbered in a [`change_feed`], in
+//! which a deleted record leaves a *tombstone*. The [`state`] of a source is a record that is loaded before its flow
+//! and stored with the result.
 //!
 //! A run writes in its own scope, and can read several. A key can therefore have a row in each of them. The latest
 //! counts, and a deletion removes them all. As an exception, a run of the tenant updates a connection's row in place,
@@ -10,8 +10,8 @@
 //!
 //! A scope never has both a record and a tombstone with one key.
 
+pub(crate) mod change_feed;
 mod counters;
-pub(crate) mod feed;
 pub(crate) mod state;
 pub(crate) mod step;
 
@@ -30,8 +30,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
+use self::change_feed::TOMBSTONE_LIFETIME;
 use self::counters::Counters;
-use self::feed::TOMBSTONE_LIFETIME;
 use crate::catalog::{accounts, connections};
 use crate::commit::transaction::Transaction;
 use crate::flows::runs::signals;
@@ -471,7 +471,7 @@ pub(crate) async fn erase(tx: &mut Transaction<'_>, ids: Vec<RecordId>) -> Resul
     // A pack can be installed again before all of its rows are gone. These deletions leave no tombstones, so the
     // readers of its feed would never learn of them, and must start again.
     let changes = locked.0.iter().filter(|(_, row)| row.tracking.change_number.is_some());
-    feed::invalidate(tx, changes.map(|(id, _)| (&id.tenant, &id.scope, &id.pack)).collect());
+    change_feed::invalidate(tx, changes.map(|(id, _)| (&id.tenant, &id.scope, &id.pack)).collect());
     locked.0.keys().for_each(|id| locked.remove(tx, id));
     Ok(())
 }
@@ -536,6 +536,6 @@ async fn purge(
             *highest = number.max(*highest);
         }
     }
-    feed::record_pruning(tx, pruned);
+    change_feed::record_pruning(tx, pruned);
     Ok(())
 }

@@ -25,7 +25,7 @@ const SAVE: &str = "
 
 row_struct! {
     /// The counters of one scope.
-    pub(super) struct Feed {
+    pub(super) struct ChangeFeed {
         pub(super) scope: StorageScope,
         pub(super) created_at: Timestamp,
         /// It is 0 until the scope has had a shared record.
@@ -38,7 +38,7 @@ row_struct! {
     }
 }
 
-/// Returns the queries that lock the [`Feed`]s of `scopes`, in the order that every transaction uses.
+/// Returns the queries that lock the [`ChangeFeed`]s of `scopes`, in the order that every transaction uses.
 pub(super) fn select(tenant: &TenantName, pack: &PackName, scopes: &[StorageScope]) -> Vec<Query> {
     BTreeSet::from_iter(scopes).into_iter().map(|scope| query!(LOCK, tenant, scope, pack)).collect()
 }
@@ -62,8 +62,8 @@ impl<'a> Counters<'a> {
 
     /// Locks and adds those of `scopes`.
     pub(super) async fn lock(&mut self, tx: &mut Transaction<'_>, scopes: &[StorageScope]) -> Result<(), SqlError> {
-        let feeds: Vec<Feed> = tx.connection.query_all(select(self.tenant, self.pack, scopes)).await?;
-        for Feed { scope, last_number, last_round, .. } in feeds {
+        let feeds: Vec<ChangeFeed> = tx.connection.query_all(select(self.tenant, self.pack, scopes)).await?;
+        for ChangeFeed { scope, last_number, last_round, .. } in feeds {
             self.last_number = self.last_number.max(last_number);
             self.last_round = self.last_round.max(last_round);
             self.scopes.insert(scope, (last_number, last_round));

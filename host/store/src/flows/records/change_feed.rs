@@ -1,4 +1,4 @@
-//! The feed of changes to a pack's shared records. An application follows it through the admin API, with a
+//! The change feed of a pack's shared records (REC-2). An application follows it through the admin API, with a
 //! [`FeedCursor`], to keep its own copy of them.
 //!
 //! There is no log. Each record has the number of its last change, and a deleted one leaves a tombstone that has one. A
@@ -25,7 +25,7 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::record::{RecordId, RecordKind};
 use forebay_sql::{Connection, Lock, SqlError, columns, query};
 
-use super::counters::{self, Feed};
+use super::counters::{self, ChangeFeed};
 use super::{LockedRecords, Stored, count_fitting, select, select_for_update};
 use crate::StoreError;
 use crate::commit::rewind::record as rewinds;
@@ -50,16 +50,16 @@ const CHANGES: &str = "
     WHERE tenant = :tenant AND pack = :pack AND scope = :scope AND change_number > :after AND change_number <= :last
     ORDER BY change_number LIMIT :limit {union_all}";
 
-type FeedId<'a> = (&'a TenantName, &'a StorageScope, &'a PackName);
+type ChangeFeedId<'a> = (&'a TenantName, &'a StorageScope, &'a PackName);
 
 /// Records the highest number among the tombstones that each feed has just lost.
-pub(super) fn record_pruning(tx: &mut Transaction<'_>, numbers: BTreeMap<FeedId<'_>, u64>) {
+pub(super) fn record_pruning(tx: &mut Transaction<'_>, numbers: BTreeMap<ChangeFeedId<'_>, u64>) {
     let numbers = numbers.into_iter();
     tx.connection.buffer(numbers.map(|((tenant, scope, pack), number)| query!(PRUNE, tenant, scope, pack, number)));
 }
 
 /// Makes the readers of these feeds start again.
-pub(super) fn invalidate(tx: &mut Transaction<'_>, feeds: BTreeSet<FeedId<'_>>) {
+pub(super) fn invalidate(tx: &mut Transaction<'_>, feeds: BTreeSet<ChangeFeedId<'_>>) {
     tx.connection.buffer(feeds.into_iter().map(|(tenant, scope, pack)| query!(INVALIDATE, tenant, scope, pack)));
 }
 
@@ -121,14 +121,14 @@ async fn resume(
 ) -> Result<Option<BTreeMap<StorageScope, Reader>>, SqlError> {
     let selects =
         Vec::from_iter(counters::select(tenant, pack, scopes).into_iter().map(|query| query.with_lock(Lock::None)));
-    let feeds: Vec<Feed> = connection.query_all(selects).await?;
+    let feeds: Vec<ChangeFeed> = connection.query_all(selects).await?;
     // A rewind is identified by its time. Its number would not do, because two restores of one backup give their
     // rewinds the same number.
     let rewound_at = rewinds::load(connection).await?.items.last().map_or(0, |rewind| rewind.noticed_at.as_millis());
     let mut readers = BTreeMap::new();
     let mut expected = cursor.0.len();
     let mut found = 0;
-    for Feed { scope, created_at, last_number, pruned_number, split_into, .. } in feeds {
+    for ChangeFeed { scope, created_at, last_number, pruned_number, split_into, .. } in feeds {
         let unscoped = format!("{tenant}/{pack}/{}/{rewound_at}/{key}", created_at.as_millis());
         let history = fnv1a(format!("{scope}:{unscoped}").bytes());
         let old = match cursor.0[..] {
