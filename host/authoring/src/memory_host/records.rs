@@ -73,9 +73,9 @@ impl ScopedRecords {
             Reach::Tenant => StorageScope::Tenant,
             Reach::Connection(ref id) => StorageScope::Connection(id.clone()),
         };
-        match scopes.iter().position(|scope| *scope == own).filter(|_| reach != Reach::Tenant) {
-            Some(index) => scopes.swap(0, index),
-            None => scopes = vec![own],
+        match scopes.iter().position(|scope| *scope == own) {
+            Some(index) if reach != Reach::Tenant => scopes.swap(0, index),
+            _ => scopes = vec![own],
         }
         let scopes = &scopes;
         let found: Vec<(&String, &Record)> = match &call {

@@ -478,7 +478,9 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
             write(tx, &key, document, unique_key, head, now)
         }
         ResourceOp::Remove => {
-            if let Some(tenant) = key.tenant.as_ref().filter(|_| kind == TENANT_KIND) {
+            if kind == TENANT_KIND
+                && let Some(tenant) = &key.tenant
+            {
                 notices::report_tenant_deleted(tx, tenant, head + 1, now).await?;
             }
             tx.connection.buffer(query!(REMOVE, kind, tenant, name, version = head + 1, now));

@@ -193,7 +193,9 @@ async fn convert_pages(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool,
         let mut old: OldAccounts = old_accounts.as_deref().map(parse).transpose()?.unwrap_or_default();
         let first = if old.is_empty() { Stage::Records } else { Stage::Connections };
         let mut next = Some(reached.as_deref().map(parse::<Stage>).transpose()?.unwrap_or(first));
-        while let Some(stage) = next.filter(|_| total < PAGE_ROWS) {
+        while total < PAGE_ROWS
+            && let Some(stage) = next
+        {
             let page = match stage {
                 Stage::Connections => old.create_connections(tx, tenant, now).await?,
                 Stage::Events { after } => work::convert_events(tx, tenant, &old, after).await?,

@@ -161,7 +161,8 @@ impl Credentials {
     pub fn slot(&self, tenant: &TenantName, app: &CredentialName, selector: &str) -> Result<CredentialId, TenantError> {
         let connection = match Selector::parse(selector)? {
             Selector::Name(name) => Some(name),
-            Selector::Id(id) => self.connection_entry(tenant, &id).filter(|_| id.app == *app).and_then(|entry| {
+            Selector::Id(id) if id.app != *app => None,
+            Selector::Id(id) => self.connection_entry(tenant, &id).and_then(|entry| {
                 let occupied = entry.occupied_name().cloned();
                 occupied.or((entry.state == ConnectionState::Disconnected).then_some(entry.name))
             }),

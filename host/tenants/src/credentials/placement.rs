@@ -219,9 +219,11 @@ impl Credentials {
     /// Gives the document's account to its connection, if that has none and no other connection has this one.
     pub(super) fn identify(&self, key: &ResourceKey, document: &mut Document) {
         let Some((id, number)) = CredentialId::of(key).zip(document.number) else { return };
-        // The account in any other credential does not come from a party that the operator trusts.
-        let account = document.revealed.account.as_ref().filter(|_| document.is_connection());
-        let Some((tenant, account)) = id.tenant.as_ref().zip(account) else { return };
+        // The account in any other credential does not come from a party that the operator trusts (APP-6).
+        if !document.is_connection() {
+            return;
+        }
+        let Some((tenant, account)) = id.tenant.as_ref().zip(document.revealed.account.as_ref()) else { return };
         let digest = account_key(id.name.as_str(), account);
         let is_new = self.in_roster(tenant, &id.name, |roster| {
             let entries = &roster.all.0;

@@ -113,7 +113,9 @@ impl Credentials {
             return Err(unknown_connection(tenant, app, selector));
         }
         let mut last = self.find_connection(tenant, app, selector)?;
-        if let Some(credential) = credential.filter(|_| last.status != ConnectionStatus::Removed) {
+        if last.status != ConnectionStatus::Removed
+            && let Some(credential) = credential
+        {
             let decide = |document: &mut Document| {
                 // The name may have passed to another account meanwhile.
                 if self.occupant(&credential).is_some_and(|occupant| Some(occupant) != last.id) {
@@ -133,7 +135,8 @@ impl Credentials {
             }
         }
         // A connection that had a grant has been deleted with that.
-        if let Some(id) = id.filter(|_| data == Data::Erase)
+        if data == Data::Erase
+            && let Some(id) = id
             && self.connection_entry(tenant, &id).is_some_and(|entry| !entry.loses_data())
         {
             if !self.resources.store.resources().transition(tenant, &id, Transition::Delete, self.env.now()).await? {

@@ -40,7 +40,10 @@ pub(super) async fn report(
     version: u64,
     now: Timestamp,
 ) -> Result<(), SqlError> {
-    let Some(tenant) = key.tenant.as_ref().filter(|_| tx.notifications.is_enabled()) else { return Ok(()) };
+    if !tx.notifications.is_enabled() {
+        return Ok(());
+    }
+    let Some(tenant) = &key.tenant else { return Ok(()) };
     let deleted_at: Option<Option<Timestamp>> = tx.connection.query_optional(query!(DELETED_AT, tenant)).await?;
     if deleted_at.flatten().is_none()
         && let Some(notification) = notification(key, number, change, now)

@@ -145,14 +145,16 @@ pub(super) async fn convert_messages(
         stamps.push(query!(SET_PAYLOAD, ordinal = message.ordinal, stamp = stamp.unless_default()));
         // The store does not know the apps of destinations, so it takes a newcomer's requests to be for its own. All
         // others keep the number 1, with which the stamp of an ended connection does not permit them.
-        if let Some(owner) = stamp.owner.filter(|_| old.fate(&old_stamp) == Fate::Newcomer) {
+        if let Some(owner) = stamp.owner
+            && old.fate(&old_stamp) == Fate::Newcomer
+        {
             connections.push(query!(SET_CONNECTION, ordinal = message.ordinal, number = owner.connection.number));
         }
     }
     tx.connection.buffer(stamps.into_iter().chain(connections));
-    let next = match messages.last().filter(|_| rows == PAGE_ROWS) {
-        Some(last) => Stage::Messages { created_at: last.created_at, ordinal: last.ordinal },
-        None => Stage::Copies,
+    let next = match messages.last() {
+        Some(last) if rows == PAGE_ROWS => Stage::Messages { created_at: last.created_at, ordinal: last.ordinal },
+        _ => Stage::Copies,
     };
     Ok(Converted::then(rows, next))
 }

@@ -68,7 +68,9 @@ impl Credentials {
         let names_accounts = app.keys().names_accounts;
         let account =
             if names_accounts { None } else { agreed(results, "account").map_err(Refusal::InvalidAccount)? };
-        if let Some(account) = account.as_ref().filter(|_| previous.flows_name_account) {
+        if previous.flows_name_account
+            && let Some(account) = &account
+        {
             let holder = self.resources.holder(&account_key(id.name.as_str(), account));
             if holder.is_some_and(|holder| holder != id.key()) {
                 return Err(Refusal::AccountTaken);

@@ -116,7 +116,11 @@ impl MessageSet<'_> {
                 }
                 step => steps.extend(step),
             }
-            held.extend(entry.step.filter(|_| entry.is_newly_held()).map(|(tag, run)| (run, tag.number)));
+            if let Some((tag, run)) = entry.step
+                && entry.is_newly_held()
+            {
+                held.insert((run, tag.number));
+            }
             failed.extend(entry.incident().map(|incident| (id, incident)));
             drained_actions.extend(
                 entry.drained_to.map(|generation| query!(SET_ACTION_GENERATION, ordinal = entry.ordinal, generation)),
