@@ -21,7 +21,7 @@ pub(super) struct Erasures(pub(super) Store);
 impl Job for Erasures {
     async fn round(&mut self) -> Duration {
         // After the database was restored or has lost commits, an operator can hold all work in order to examine it.
-        // Nothing is deleted during such a hold (REW-8).
+        // Nothing is deleted during such a hold.
         while !self.0.tenants().directory().is_on_hold() {
             match self.0.retention().advance_erasures().await {
                 Ok(ErasureRound::Progressed) => {}

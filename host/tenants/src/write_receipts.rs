@@ -1,4 +1,4 @@
-//! Remembers which SQL destinations have had write receipts (DST-10).
+//! Remembers which SQL destinations have had write receipts.
 //!
 //! If the receipts (see `sql::destination::receipts`) are missing, this record tells a database that has lost them from
 //! one that never had any. It outlives its destination, as the keys that identify those writes do.

@@ -109,7 +109,7 @@ impl Tenants {
         let binding = bound.as_deref();
         let limits = limits(destination, binding);
         let windows = Some((Arc::clone(&self.windows), tenant.clone()));
-        // This is a SQL database. All tenants reach it at the operator's URL and with the operator's login (DST-1).
+        // This is a SQL database. All tenants reach it at the operator's URL and with the operator's login.
         let Some(target) = destination.http() else {
             if binding.is_some_and(|binding| binding.url.is_some() || binding.credential.is_some()) {
                 return Err(Postponement::unusable(
@@ -153,8 +153,7 @@ impl Tenants {
             None => policy.credential.clone().filter(|app| self.has_connected(tenant, app)).map(AccountRule::Unbound),
         };
         credential.check_user(run)?;
-        // A connection's token is for the operator's app, so it goes only to a shared destination that names it
-        // (APP-8).
+        // A connection's token is for the operator's app, so it goes only to a shared destination that names it.
         if credential.is_connection() && (destination.name.is_owned() || policy.credential.as_ref() != Some(&id.name)) {
             return Err(misused_connection(&id.name));
         }
@@ -218,7 +217,7 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// A [`Postponement`] if the tenant has named the secret, and an operator has stored it since (ACC-19).
+    /// A [`Postponement`] if the tenant has named the secret, and an operator has stored it since.
     pub fn check_signing_secret(&self, destination: &Destination) -> Result<(), Postponement> {
         if let Some(owner) = destination.name.owner()
             && let Some(name) = destination.signing_secret()
@@ -249,7 +248,7 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// Fails unless that is a shared credential of the type `basic`. A tenant's own is never used (DST-1).
+    /// Fails unless that is a shared credential of the type `basic`. A tenant's own is never used.
     pub fn database_account(&self, destination: &Destination) -> Result<Option<(String, String)>, Postponement> {
         let Some(id) = database_credential(destination) else { return Ok(None) };
         let name = &id.name;

@@ -14,7 +14,7 @@ impl Tenants {
     /// Returns a number that identifies how a request was authenticated, or `None` if the host has no encryption key.
     ///
     /// It covers the endpoint, the credential, the signing `secrets`, and the URL, which may contain a key.
-    /// It is the same on every host, and does not change when a token is refreshed (CRD-23).
+    /// It is the same on every host, and does not change when a token is refreshed.
     ///
     /// It is stored with a message whose authentication was rejected. Once the next request would have another
     /// fingerprint, someone has replaced the credential, and the message is retried without waiting for its backoff.

@@ -119,7 +119,7 @@ impl Tenants {
             Some(id) => self.credentials.grant_id(tenant, id).ok_or_else(|| self.not_connected(tenant, id))?,
             None => CredentialId::new(Some(tenant.clone()), name.clone()),
         };
-        // A server that the tenant chose would get the app's token, and could name any account (APP-8).
+        // A server that the tenant chose would get the app's token, and could name any account.
         if connection.is_some_and(|id| redirects(binding, &id.app)) && self.credentials.is_connection(&own) {
             return Err(misused_connection(&own.name));
         }

@@ -219,7 +219,7 @@ impl Credentials {
     /// Gives the document's account to its connection, if that has none and no other connection has this one.
     pub(super) fn identify(&self, key: &ResourceKey, document: &mut Document) {
         let Some((id, number)) = CredentialId::of(key).zip(document.number) else { return };
-        // The account in any other credential does not come from a party that the operator trusts (APP-6).
+        // The account in any other credential does not come from a party that the operator trusts.
         if !document.is_connection() {
             return;
         }

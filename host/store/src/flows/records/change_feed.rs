@@ -1,4 +1,4 @@
-//! The change feed of a pack's shared records (REC-2). An application follows it through the admin API, with a
+//! The change feed of a pack's shared records. An application follows it through the admin API, with a
 //! [`FeedCursor`], to keep its own copy of them.
 //!
 //! There is no log. Each record has the number of its last change, and a deleted one leaves a tombstone that has one. A
