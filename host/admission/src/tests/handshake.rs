@@ -1,8 +1,12 @@
 //! Tests of provider URL verification handshakes.
 
+use std::ops::Range;
+use std::time::Duration;
+
 use data_encoding::HEXLOWER;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::pack::{KeyRule, Route};
+use forebay_platform::secrets::Secrets;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
@@ -84,4 +88,58 @@ async fn meta_route_checks_token_and_accepts_webhooks() {
     assert_eq!((other.status, other.json()["duplicate"].as_bool()), (202, Some(false)));
     assert!(harness.events().await.iter().all(|event| event.dedup_key.starts_with("sha256:")));
     assert_eq!(harness.events().await.len(), 2);
+}
+
+/// A provider tests the URL while the webhook is being created, which is before its secret can have been stored.
+#[tokio::test]
+async fn probe_is_answered_before_the_secret_is_stored() {
+    let text = "name = 'p'\nversion = '1'\nroutes = [
+        { path = 'shop', verify = 'woocommerce', secret = 'missing' },
+        { path = 'slack', verify = 'slack', secret = 'missing' },
+        { path = 'blank', verify = 'woocommerce', secret = 'github' },
+    ]";
+    let routes = forebay_wasm::parse_manifest(text).unwrap().routes;
+    let harness = Harness::start(Setup { routes, secret: String::new(), ..Setup::default() }).await;
+    let mut statuses = Vec::new();
+    for (route, body) in [
+        ("shop", "webhook_id=12"),
+        ("slack", "ssl_check=1&token=x"),
+        ("blank", "webhook_id=12"),
+        ("shop", r#"{"id":7}"#),
+    ] {
+        statuses.push(harness.send(&request("POST", &format!("/in/acme/{route}"), &[], body.as_bytes())).await.status);
+    }
+    assert_eq!(statuses, [200, 200, 200, 503]);
+    assert_eq!(harness.events().await.len(), 0);
+}
+
+async fn offer(harness: &Harness, token: &str) {
+    let body = format!(r#"{{"verification_token":"{token}"}}"#);
+    assert_eq!(harness.send(&request("POST", "/in/acme/notion", &[], body.as_bytes())).await.status, 200);
+}
+
+async fn offer_others(harness: &Harness, numbers: Range<usize>) {
+    for number in numbers {
+        offer(harness, &format!("other{number}")).await;
+    }
+}
+
+/// Neither a flood before Notion's request nor one after it hides its secret, and the list stays short.
+#[tokio::test]
+async fn offered_secret_outlasts_the_offers_of_strangers() {
+    let harness = Harness::start(Setup { routes: vec![preset_route("notion", "")], ..Setup::default() }).await;
+    let apps = &harness.intake.apps;
+    let entry = apps.routes.list(&"acme".parse().unwrap()).remove(0);
+    let secrets = Secrets::open(&harness.fixture.directory.path().join("secrets"), apps.env.clone()).unwrap();
+    let mut lists = Vec::new();
+    // In the last round, the offers of the one before have expired, and must have made room.
+    for (before, after) in [(0, 5), (40, 5), (5, 40)] {
+        offer_others(&harness, 0..before).await;
+        offer(&harness, "genuine").await;
+        offer_others(&harness, before..before + after).await;
+        let offered = apps.offered_secrets(&entry, &secrets);
+        lists.push((offered.iter().any(|text| text == "genuine"), offered.len()));
+        harness.fixture.advance(Duration::from_hours(1));
+    }
+    assert_eq!(lists, [(true, 6), (true, 16), (true, 16)]);
 }

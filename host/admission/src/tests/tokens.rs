@@ -35,9 +35,11 @@ async fn query_token_is_accepted_however_it_is_escaped_and_is_not_stored() {
 }
 
 fn mailgun(path: &str, token: &str, event: usize) -> Vec<u8> {
-    let timestamp = (NOW.as_millis() / 1_000).to_string();
-    let signature =
-        HEXLOWER.encode(&keyed_hash(SignatureHash::Sha256, SECRET.as_bytes(), &[timestamp.as_str(), token]));
+    mailgun_at(&(NOW.as_millis() / 1_000).to_string(), path, token, event)
+}
+
+fn mailgun_at(timestamp: &str, path: &str, token: &str, event: usize) -> Vec<u8> {
+    let signature = HEXLOWER.encode(&keyed_hash(SignatureHash::Sha256, SECRET.as_bytes(), &[timestamp, token]));
     let signature = json!({"timestamp": timestamp, "token": token, "signature": signature});
     request("POST", path, &[], json!({"signature": signature, "event-data": {"id": event}}).to_string().as_bytes())
 }
@@ -56,6 +58,33 @@ async fn one_time_token_admits_one_body_across_concurrent_requests_and_routes() 
     assert_eq!(harness.events().await.len(), 1);
 }
 
+/// A token stays spent whatever time is signed with it. Only the senders that share a secret share their tokens.
+#[tokio::test]
+async fn one_time_token_is_refused_when_it_is_signed_anew() {
+    let route = preset_route("mailgun", "");
+    let text = "name = 'p'\nversion = '1'\nroutes = [{ path = 'foreign', verify = 'mailgun', secret = 'token' }]";
+    let mut routes = forebay_wasm::parse_manifest(text).unwrap().routes;
+    routes.extend([Route { path: "other".parse().unwrap(), ..route.clone() }, route]);
+    let harness = Harness::start(Setup { routes, ..Setup::default() }).await;
+    let now = NOW.as_millis() / 1_000;
+    let mut statuses = Vec::new();
+    for (timestamp, route, event) in [
+        (now.to_string(), "mailgun", 0),
+        ((now + 1).to_string(), "mailgun", 1),
+        (format!("0{now}"), "mailgun", 2),
+        ((now - 1).to_string(), "other", 3),
+        // The provider retries the first request.
+        (now.to_string(), "mailgun", 0),
+        ((now + 2).to_string(), "foreign", 4),
+    ] {
+        let request = mailgun_at(&timestamp, &format!("/in/acme/{route}"), "once", event);
+        statuses.push(harness.send(&request).await.status);
+    }
+    assert_eq!(statuses, [200, 401, 401, 401, 200, 200]);
+    assert_eq!((harness.response_count(401, "signature_reused"), harness.events().await.len()), (3, 2));
+}
+
+// ADM-10
 #[test]
 fn signature_in_the_body_needs_a_token_a_time_and_no_app() {
     const SCHEME: &str = "verify.scheme = 'hmac'\nverify.encoding = 'hex'\nverify.pointer = '/s'\nsecret = 's'";
