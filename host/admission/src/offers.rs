@@ -2,6 +2,9 @@
 //!
 //! Anyone can make an offer, so offers verify nothing, are bounded, and stay in memory. The administrator enters one at
 //! the provider, which accepts only its own, and then stores it as the route's secret.
+//!
+//! Nothing tells the provider's offer from a stranger's. A route therefore keeps both its first offers and its latest,
+//! so that neither a flood before the provider's request nor one after it hides that request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,8 +18,10 @@ use super::verify::verify_token;
 
 /// Maximum number of routes with offers, over all tenants. The one whose latest offer is oldest is dropped.
 const ROUTES_MAX: usize = 1_024;
-/// Maximum number of offers of one route.
-const OFFERS_PER_ROUTE_MAX: usize = 4;
+/// Number of a route's first offers that are kept until they expire.
+const FIRST_KEPT: usize = 8;
+/// Number of a route's latest offers that are kept beside those.
+const LATEST_KEPT: usize = 8;
 /// Time for which an offer is shown.
 const SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
@@ -38,9 +43,12 @@ impl Apps {
         let key = self.offer_key(entry);
         let Offers(routes) = &mut *self.offers.lock();
         let offers = routes.entry(key).or_default();
-        offers.retain(|offer| offer.text != text);
-        offers.push_front(OfferedSecret { text, at: self.env.clock.monotonic() });
-        offers.truncate(OFFERS_PER_ROUTE_MAX);
+        let now = self.env.clock.monotonic();
+        offers.retain(|offer| offer.text != text && now < offer.at + SHOWN_FOR);
+        offers.push_front(OfferedSecret { text, at: now });
+        if offers.len() > LATEST_KEPT + FIRST_KEPT {
+            offers.remove(LATEST_KEPT);
+        }
         if routes.len() > ROUTES_MAX {
             let stalest = routes.iter().min_by_key(|(_, offers)| offers.front().map(|offer| offer.at));
             if let Some(key) = stalest.map(|(key, _)| key.clone()) {
