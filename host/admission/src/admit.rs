@@ -369,7 +369,13 @@ impl Intake {
         if self.options.tenants.level(tenant) >= QuotaLevel::Reached {
             return Err(Rejection::QuotaExceeded);
         }
-        if self.claim(token.token, token.body, deadline).await? { Ok(()) } else { Err(Rejection::SignatureReused) }
+        // In this order, of several requests with one signature, the same one gets both.
+        for digest in [token.message, token.token] {
+            if !self.claim(digest, token.body, deadline).await? {
+                return Err(Rejection::SignatureReused);
+            }
+        }
+        Ok(())
     }
 
     /// Records that a signed message is used for `subject`. Returns `false` if it has been used for another.

@@ -38,7 +38,7 @@ use super::pointer::strip_bom;
 use super::response::{HandshakeReply, Rejection};
 use super::routes::RouteEntry;
 use super::split::{COMPANION_HEADER, Part, split};
-use super::verify::{SignedDigest, SignedRequest, passes_max, signed_digest, verify};
+use super::verify::{SignedDigest, SignedRequest, passes_max, signed_digest, token_digest, verify};
 use super::{form, handshake, keys, query};
 
 /// The cost of deriving the IDs and digests of one event of a batch, expressed as a number of bytes to hash.
@@ -79,6 +79,9 @@ pub(super) enum ValidatedRequest {
 /// A signed one-time token, and the body that it has arrived with.
 #[derive(Clone, Copy)]
 pub(super) struct TokenUse {
+    /// What the signature covers. A captured signature cannot be used again for another tenant, nor with a character
+    /// moved from the token to its neighbour.
+    pub(super) message: SignedDigest,
     pub(super) token: SignedDigest,
     pub(super) body: [u8; 32],
 }
@@ -168,9 +171,10 @@ impl Submission {
                 Ok(ValidatedRequest::Accounts(self.to_accounts(app)?, digest))
             }
             (None, Some(tenant)) if self.entry.route.verification.is_single_use() => {
-                let token = signed_digest("", &self.entry.route.verification, signed, now)?;
+                let message = signed_digest("", &self.entry.route.verification, signed, now)?;
+                let token = token_digest(tenant, &self.entry.route.verification, &self.body)?;
                 let body = Sha256::digest(&self.body).into();
-                Ok(ValidatedRequest::SingleUse(self.to_webhook(tenant.clone())?, TokenUse { token, body }))
+                Ok(ValidatedRequest::SingleUse(self.to_webhook(tenant.clone())?, TokenUse { message, token, body }))
             }
             (None, Some(tenant)) => Ok(ValidatedRequest::Webhook(self.to_webhook(tenant.clone())?)),
             (None, None) => Err(Rejection::NoRoute),

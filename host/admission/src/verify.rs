@@ -16,6 +16,7 @@ mod url;
 use std::borrow::Cow;
 
 use data_encoding::BASE64;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::{
     Algorithm, SignatureFormat, SignatureLocation, SignatureScheme, SignedPart, TimestampLocation, TimestampUnit,
@@ -99,6 +100,24 @@ pub(super) fn signed_digest(
     Ok(parts.iter().fold(hash, |hash, part| hash.chain_update(part)).finalize().into())
 }
 
+/// Returns the digest of a verified body's one-time token alone, which stays the same if the token is signed anew.
+/// Senders choose their tokens independently, so these are distinct for each tenant and secret.
+pub(super) fn token_digest(
+    tenant: &TenantName,
+    verification: &Verification,
+    body: &[u8],
+) -> Result<SignedDigest, Rejection> {
+    let Verification::Signature { scheme, secret, .. } = verification else { return Err(Rejection::SignatureMissing) };
+    // No app has such a name, so no digest of a signed message begins alike.
+    let mut hash = Sha256::new_with_prefix(format!("token {tenant} {secret}/"));
+    for part in &scheme.signed {
+        if let SignedPart::Pointer(pointer) = part {
+            hash.update(Sha256::digest(body_value(body, pointer)?));
+        }
+    }
+    Ok(hash.finalize().into())
+}
+
 /// Returns how often [`verify`] may hash the body, but at least one. The caller uses this to decide whether to verify
 /// on the blocking pool.
 pub(super) fn passes_max(verification: &Verification, secrets: &[Secret]) -> usize {
@@ -107,8 +126,8 @@ pub(super) fn passes_max(verification: &Verification, secrets: &[Secret]) -> usi
     // has only one signature.
     let is_one_pass =
         matches!(scheme.algorithm, Algorithm::Hmac { .. }) || matches!(scheme.form, SignatureFormat::Prefixed(_));
-    // Each value in the body takes a pass to verify it, and one for the digest.
-    let parses = if verification.is_single_use() { 2 * (1 + scheme.signed.len()) } else { 0 };
+    // Each value in the body takes a pass to verify it, and one for each of the two digests.
+    let parses = if verification.is_single_use() { 3 * scheme.signed.len() } else { 0 };
     parses + secrets.len().max(1) * if is_one_pass { 1 } else { SIGNATURES_MAX }
 }
 
