@@ -290,6 +290,10 @@ impl Intake {
         {
             return Box::pin(self.answer_offer(offer, &entry, deadline)).await;
         }
+        // A provider sends its probe while the webhook is being created, when the route may have no secret yet.
+        if handshake::is_probe(entry.route.handshake.as_ref(), &bytes) {
+            return Ok(self.answer_handshake(HandshakeReply::Text(String::new())));
+        }
         let Verifier { secrets, owner } = self.verifier(&entry)?;
         let submission = Submission {
             secrets,

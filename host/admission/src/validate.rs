@@ -136,14 +136,8 @@ impl Submission {
             now = self.time.shown;
             verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
         }
-        // Some providers test the URL with an unsigned request, the probe, which must get a `200`.
         match verdict {
             Ok(()) => {}
-            Err(Rejection::SignatureMissing)
-                if handshake::is_probe(self.entry.route.handshake.as_ref(), &self.body) =>
-            {
-                return Ok(ValidatedRequest::Handshake(HandshakeReply::Text(String::new())));
-            }
             // The signature may cover the decoded body, but decoding before authentication would allow zip bombs.
             Err(Rejection::SignatureMismatch) if is_encoded(&self.headers) => return Err(Rejection::ContentEncoding),
             Err(rejection) => return Err(rejection),
