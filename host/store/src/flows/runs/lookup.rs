@@ -22,8 +22,12 @@ const ORIGINAL_RUN: &str = "
 /// Selects the WorkItems of the chain that `:id` begins, apart from those that have continued.
 /// That leaves the latest and the failed ones that have been replayed. The first is never among them, because its
 /// `chain_id` is NULL.
+///
+/// A WorkItem *is given up* if it was dismissed, which leaves no mark of a cancellation on the chain, or if it is a
+/// replay that was cancelled.
 const ENDS_OF_CHAIN: &str = "
-    SELECT own.id AS run, own.state AS first_state, later.id, later.state, later.replayed_at IS NOT NULL AS is_replayed
+    SELECT own.id AS run, own.state AS first_state, later.id, later.state, later.replayed_at IS NOT NULL AS is_replayed,
+        later.conclusion = {conclusion_cancelled} AND (own.chain_cancellation = 0 OR later.replay_of IS NOT NULL) AS is_given_up
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     {join} work_item AS later {index:work_item_chain} ON later.chain_id = own.id AND later.is_continued = 0";
 
@@ -68,6 +72,7 @@ row_struct! {
         id: WorkItemId,
         state: WorkState,
         is_replayed: bool,
+        is_given_up: bool,
     }
 }
 
@@ -81,6 +86,8 @@ enum TargetReason {
     Replayed,
     /// It has failed, and has not been replayed yet.
     Failed,
+    /// It has ended the chain after a failure. Its replay is another run, so it remains the target.
+    GivenUp,
 }
 
 impl ChainEnd {
@@ -88,7 +95,7 @@ impl ChainEnd {
         match self.state {
             WorkState::Dead if self.is_replayed => Some(TargetReason::Replayed),
             WorkState::Dead => Some(TargetReason::Failed),
-            WorkState::Done => None,
+            WorkState::Done => self.is_given_up.then_some(TargetReason::GivenUp),
             // If the first WorkItem has failed, the chain goes on only because it has been replayed. It then remains
             // the target, so that a repeated request finds that replay.
             _ => (self.first_state != WorkState::Dead).then_some(TargetReason::Unfinished),

@@ -113,6 +113,44 @@ async fn repeated_replay_of_a_run_does_not_start_it_over() {
     assert_eq!(replay_target(&fixture, replay).await, replay);
 }
 
+// The ID of a run that has failed and was then given up stands for its last execution, also in a repeated request.
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_that_was_given_up_is_replayed_by_its_id() {
+    let fixture = start().await;
+    let mut reached = Vec::new();
+    for history in ["replayed, dismissed", "replayed, cancelled", "continued, dismissed"] {
+        let (_, first) = fixture.deliver(history, None).await;
+        let last = if history.starts_with("replayed") {
+            Execution::claim(&fixture, first).await.fail().await;
+            fixture.replay_first(first).await
+        } else {
+            continue_run(&fixture, first).await
+        };
+        if history.ends_with("dismissed") {
+            Execution::claim(&fixture, last).await.fail().await;
+            assert!(fixture.store.work().dismiss_dead(last).await.unwrap());
+        } else {
+            cancel(&fixture, first, CancelMode::Force).await;
+        }
+        assert_eq!(run(&fixture, first).await.status, RunStatus::Cancelled, "{history}");
+        reached.push(replay_target(&fixture, first).await == last);
+
+        let replay = fixture.replay_first(last).await;
+        assert_eq!(fixture.replay(last).await, ReplayOutcome::AlreadyReplayed(replay), "{history}");
+        Execution::claim(&fixture, replay).await.complete("1").await;
+        reached.push(replay_target(&fixture, first).await == last);
+    }
+    assert_eq!(reached, [true; 6]);
+
+    // A run that was cancelled without having failed is still left out.
+    let (_, first) = fixture.deliver("continued, cancelled", None).await;
+    continue_run(&fixture, first).await;
+    cancel(&fixture, first, CancelMode::Force).await;
+    assert_eq!(fixture.replay(replay_target(&fixture, first).await).await, ReplayOutcome::Cancelled(first));
+}
+
+// RUN-5, RUN-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_a_run_that_has_succeeded_is_another_run() {
