@@ -81,7 +81,9 @@ impl IssuerKeys {
 
     /// Returns the key `id` of those that are published at `url`.
     pub(super) async fn find(&self, url: &Uri, id: &str) -> Result<Arc<DecodingKey>, Rejection> {
-        if let Some(key) = self.stand_in.as_ref().filter(|_| id == STAND_IN_KEY_ID) {
+        if id == STAND_IN_KEY_ID
+            && let Some(key) = &self.stand_in
+        {
             return Ok(Arc::clone(key));
         }
         let now = self.env.clock.monotonic();

@@ -78,7 +78,7 @@ fn account(app: &str, credential: &Value) -> Value {
     let previous = credential.pointer("/phase/stage/connecting/previous");
     let kept = previous.unwrap_or(credential);
     let is_connection = credential["spec"]["type"] == "connection";
-    let identity = kept["revealed"]["account"].as_str().filter(|_| is_connection);
+    let identity = if is_connection { kept["revealed"]["account"].as_str() } else { None };
     json!({
         "last": 1,
         // A connection has no client ID until it is given a grant.

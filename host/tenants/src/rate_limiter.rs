@@ -222,7 +222,10 @@ impl RateLimiter {
         total_turns.retain(|_, at| now < *at);
         let mut requested = HashMap::<Consumer, u32>::new();
         let sendable = queued.extract_if(.., |(consumer, RateReservation { total_limit, block, .. })| {
-            let Some(total) = total_limit.filter(|_| block.stage < Stage::Grant) else { return true };
+            if block.stage >= Stage::Grant {
+                return true;
+            }
+            let Some(total) = *total_limit else { return true };
             let tenant = consumer.for_tenant();
             let has_turn = total_turns.contains_key(&tenant);
             let requests = requested.entry(tenant).or_default();

@@ -124,10 +124,12 @@ impl Credentials {
         if let Some(credential) = credential {
             return self.connection(&credential);
         }
+        if self.is_being_erased(tenant) {
+            return Err(unknown_connection(tenant, app, selector));
+        }
         let entry =
             id.and_then(|id| self.resources.get(&ResourceKey::new(CONNECTION_KIND, Some(tenant), &id.to_string())));
-        let removed = entry.and_then(|entry| describe_removed(&entry)).filter(|_| !self.is_being_erased(tenant));
-        removed.ok_or_else(|| unknown_connection(tenant, app, selector))
+        entry.and_then(|entry| describe_removed(&entry)).ok_or_else(|| unknown_connection(tenant, app, selector))
     }
 
     /// Makes a route's secret end with the grant of the connection `id`.

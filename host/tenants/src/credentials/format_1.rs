@@ -84,7 +84,8 @@ impl Tenants {
         let fields = document.as_object_mut().ok_or_else(|| entry.unsupported())?;
         fields.remove("route_secrets");
         let has_account = fields.remove("account").is_some_and(|account| !account.is_null());
-        let Some((tenant, id)) = key.tenant.as_ref().zip(CredentialId::of(key)).filter(|_| has_account) else {
+        let id = if has_account { CredentialId::of(key) } else { None };
+        let Some((tenant, id)) = key.tenant.as_ref().zip(id) else {
             if key.tenant.is_none() {
                 upgrade_app(&mut document);
             }

@@ -114,7 +114,8 @@ impl Credentials {
         let checked = self.check(caller, id, (&client).into(), &document, &response).await;
         let checked = checked.map_err(|error| failed(error.to_string()))?;
         let api_url = grant.revealed.api_url.take();
-        let app = AppKeys { api_url: client.api_url.as_deref().filter(|_| api_url.is_none()), ..(&client).into() };
+        let template = if api_url.is_none() { client.api_url.as_deref() } else { None };
+        let app = AppKeys { api_url: template, ..(&client).into() };
         let revealed = Revealed::from_responses(app, &grant.variables, &[&checked, &response]).map_err(refused)?;
         grant.revealed = Revealed { api_url: api_url.or(revealed.api_url), ..revealed };
         Ok(())

@@ -265,7 +265,7 @@ impl Credentials {
             let AppSpec::Consent(other) = app else { return false };
             let is_own_app = document.is_connection() && name.as_str() == app_name(key);
             let is_comparable = is_own_app || (other.account.is_some() && other.account == client.account);
-            let account = document.revealed.account.as_ref().filter(|_| is_comparable);
+            let account = if is_comparable { document.revealed.account.as_ref() } else { None };
             let digest = account.map(|account| account_key(name.as_str(), account));
             (is_own_app || is_same_provider(client, &other))
                 && self.resources.rosters(|rosters| {

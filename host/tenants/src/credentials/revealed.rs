@@ -102,7 +102,7 @@ impl Revealed {
         tokens: &Tokens,
         checked: &Value,
     ) -> Result<Self, Refusal> {
-        let client = AppKeys { account: client.account.filter(|_| tokens.account.is_none()), ..client };
+        let client = if tokens.account.is_some() { AppKeys { account: None, ..client } } else { client };
         let revealed = Self::from_responses(client, variables, &[checked, &tokens.response])?;
         Ok(Self { account: tokens.account.clone().or(revealed.account), ..revealed })
     }

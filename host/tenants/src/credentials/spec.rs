@@ -229,7 +229,8 @@ fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), Tenant
         check_template("account", account)?;
         // The account decides which tenant gets a webhook, so it must not be freely chosen. The provider confirms a
         // variable only by accepting the customer's code or key at a URL that contains it.
-        let check_base = client.api_url.filter(|_| client.check.is_some_and(|check| check.starts_with('/')));
+        let is_check_relative = client.check.is_some_and(|check| check.starts_with('/'));
+        let check_base = if is_check_relative { client.api_url } else { None };
         let urls = [Some(client.proof_url), client.check, check_base];
         let proven: Vec<_> = urls.into_iter().flatten().flat_map(template::variables).collect();
         if template::variables(account).any(|name| !proven.contains(&name)) {

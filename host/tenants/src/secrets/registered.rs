@@ -240,7 +240,9 @@ impl Tenants {
         // A disconnect just before the write has found nothing to delete, and the next account must not inherit it.
         if let Err(error) = self.check_registrant(secret) {
             let is_orphan = || self.resources.registrant(key).is_none();
-            self.resources.update(key, |entry| Ok(entry.filter(|_| is_orphan()).map(|_| ResourceOp::Purge))).await?;
+            self.resources
+                .update(key, |entry| Ok((entry.is_some() && is_orphan()).then_some(ResourceOp::Purge)))
+                .await?;
             return Err(error);
         }
         let entry = self.resources.get(key).ok_or_else(|| not_found(key))?;
