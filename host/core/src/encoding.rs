@@ -1,7 +1,7 @@
 //! Turns what people save, type or paste into text: configuration, manifests, fixtures, secrets and the API's bodies.
 //!
 //! None of these can declare a charset, so each is UTF-8 unless a byte order mark says that it is UTF-16. Nothing is
-//! guessed or replaced. Errors never quote the input, which may be a secret.
+//! guessed. Errors never quote the input, which may be a secret.
 
 use std::borrow::Cow;
 use std::{fmt, io};
@@ -50,6 +50,16 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
         return Ok(Cow::Owned(text.trim_start_matches(BYTE_ORDER_MARK).to_owned()));
     }
     Ok(text)
+}
+
+/// Decodes a format in which only ASCII has a meaning, and replaces what is malformed with U+FFFD.
+///
+/// # Errors
+///
+/// Fails if the text contains NUL.
+pub fn decode_lossy(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
+    if text.contains('\0') { Err(DecodeError::Nul) } else { Ok(text) }
 }
 
 /// Splits `text` at LF, CRLF and CR, and drops the byte order marks that concatenating files leaves in it.

@@ -33,12 +33,10 @@ const HAS_SUITES: &str = "the provider has cipher suites for both versions";
 /// Fails if the file cannot be read or is not text. The message quotes neither its contents nor its path.
 pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     let bytes = std::fs::read(path)?;
-    match encoding::decode(&bytes) {
-        Ok(text) => Ok(normalize_pem(&text)),
-        // Comments between the blocks may be in any 8-bit charset. Within a block, the parser refuses U+FFFD.
-        Err(_) if !bytes.contains(&0) => Ok(normalize_pem(&String::from_utf8_lossy(&bytes))),
-        Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{error}, or convert it if it is DER"))),
-    }
+    // PEM is ASCII. Comments between its blocks may be in any charset, and within a block the parser refuses U+FFFD.
+    let text = encoding::decode_lossy(&bytes)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{error}, or convert it if it is DER")))?;
+    Ok(normalize_pem(&text))
 }
 
 /// Drops the byte order marks of `text`, which has several if it was joined from files.
