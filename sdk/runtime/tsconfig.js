@@ -1,10 +1,11 @@
 // Reads the tsconfig.json that applies to a module, for the bundler and for the type check.
 //
 // The compiler cannot do this for us, because it refuses a file with an option that it no longer has.
+// `get-tsconfig` reads past a syntax error, which esbuild reports when it reads the same file.
 
-import { existsSync, readFileSync, statSync } from "node:fs";
-import { createRequire } from "node:module";
-import { dirname, join, resolve } from "node:path";
+import { existsSync, statSync } from "node:fs";
+import { dirname, isAbsolute, join, resolve } from "node:path";
+import { createPathsMatcher, findTsconfig, parseTsconfig } from "get-tsconfig";
 
 /** A mistake in one of the files. */
 export class ConfigError extends Error {
@@ -15,55 +16,40 @@ export class ConfigError extends Error {
 
 const isFile = (path) => existsSync(path) && statSync(path).isFile();
 
-/** Parses JSON that may have comments and trailing commas. */
-function parse(file) {
-  const text = readFileSync(file, "utf8")
-    .replace(/("(?:\\.|[^"\\])*")|\/\/.*|\/\*[^]*?\*\//g, (_, string) => string ?? " ")
-    .replace(/("(?:\\.|[^"\\])*")|,(?=\s*[\]}])/g, (_, string) => string ?? " ");
-  try {
-    return JSON.parse(text.trim() || "{}") ?? {};
-  } catch ({ message }) {
-    throw new ConfigError(file, message);
-  }
+/** Adds a remedy to an error of the library. */
+function explain({ message }) {
+  const name = /^File '(.*)' not found/.exec(message)?.[1];
+  if (!name) return message.startsWith("Circularity") ? "it extends itself" : message;
+  const remedy = /^[./]/.test(name) ? "correct the path, or generate that file" : "install the project's packages";
+  return `cannot find "${name}", which it extends: ${remedy}`;
 }
 
-/** Returns the file that `name` in the `extends` of `file` stands for. */
-function findBase(name, file, sources) {
-  for (const candidate of [name, `${name}.json`, `${name}/tsconfig.json`]) {
-    try {
-      const found = createRequire(file).resolve(candidate);
-      if (isFile(found) && !/\.[cm]?js$/.test(found)) return found;
-    } catch {
-      // The next candidate may exist.
+/** Merges a file with those that it extends, and makes their paths absolute. */
+function load(file, sources) {
+  const cache = new Map();
+  try {
+    const { compilerOptions: options, references = [], ...lists } = parseTsconfig(file, cache);
+    const absolute = (path) => resolve(dirname(file), path);
+    for (const name of ["baseUrl", "outDir"]) if (options[name]) options[name] = absolute(options[name]);
+    for (const name of ["rootDirs", "typeRoots"]) if (options[name]) options[name] = options[name].map(absolute);
+    // Only the matcher knows to which file the targets are relative. A pattern matches itself, and so keeps its `*`.
+    for (const [name, targets] of Object.entries(options.paths ?? {})) {
+      const explicit = targets.map((target) => (isAbsolute(target) ? target : `./${target}`));
+      const config = { compilerOptions: { ...options, paths: { [name]: explicit } } };
+      options.paths[name] = createPathsMatcher({ path: file, config })(name);
+    }
+    const [files, include, exclude] = [lists.files, lists.include, lists.exclude].map((list) => list?.map(absolute));
+    return { file, options, files, include, exclude, references: references.map(({ path }) => absolute(path)) };
+  } catch (error) {
+    if (!(error instanceof TypeError)) throw new ConfigError(file, explain(error));
+    throw new ConfigError(file, `a value has the wrong type, here or in a file that this names (${error.message})`);
+  } finally {
+    // The keys name each file that was read or looked for. Creating a missing one starts another build.
+    for (const key of cache.keys()) {
+      const [, read, sought] = /^readFileSync:(.*):utf8$|^existsSync:(.*\.json)$/.exec(key) ?? [];
+      if (read ?? sought) sources.add(read ?? sought);
     }
   }
-  const isPath = /^[./]/.test(name);
-  // Creating the file starts another build.
-  if (isPath) sources.add(resolve(dirname(file), name.replace(/(\.json)?$/, ".json")));
-  const remedy = isPath ? "correct the path, or generate that file" : "install the project's packages";
-  throw new ConfigError(file, `cannot find "${name}", which it extends: ${remedy}`);
-}
-
-/** Merges a file with those that it extends, and makes their paths absolute. `chain` has the files that extend it. */
-function load(file, sources, chain = []) {
-  if (chain.includes(file)) throw new ConfigError(file, "it extends itself");
-  sources.add(file);
-  const own = parse(file);
-  let config = {};
-  const merge = (other) => (config = { ...config, ...other, options: { ...config.options, ...other.options } });
-  for (const name of [own.extends ?? []].flat()) merge(load(findBase(name, file, sources), sources, [...chain, file]));
-
-  const expand = (path) => path.replace("${configDir}", () => dirname(chain[0] ?? file));
-  const absolute = (path) => resolve(dirname(file), expand(path));
-  const options = { ...own.compilerOptions };
-  for (const name of ["baseUrl", "outDir"]) if (options[name]) options[name] = absolute(options[name]);
-  for (const name of ["rootDirs", "typeRoots"]) if (options[name]) options[name] = options[name].map(absolute);
-  // These are relative to `baseUrl` if there is one, which a later file may still set.
-  if (options.paths) config.resolvePath = (path, baseUrl) => resolve(baseUrl ?? dirname(file), expand(path));
-  for (const name of ["files", "include", "exclude"]) if (own[name]) config[name] = own[name].map(absolute);
-  // References are not inherited.
-  const references = (own.references ?? []).map(({ path }) => absolute(path));
-  return merge({ file, options, references });
 }
 
 /** Whether a pattern of `include` or `exclude` matches `file`, or one of its directories. */
@@ -101,20 +87,9 @@ function findOwner(config, entry, sources, visited = new Set()) {
  * the nearest tsconfig.json instead of being that file. Adds the files that it reads to `sources`.
  */
 export function readProject(entry, sources = new Set()) {
-  let directory = dirname(entry);
-  while (!isFile(join(directory, "tsconfig.json"))) {
-    if (directory === dirname(directory)) return { options: {}, files: [] };
-    directory = dirname(directory);
-  }
-  const file = join(directory, "tsconfig.json");
-  try {
-    const nearest = load(file, sources);
-    const config = findOwner(nearest, entry, sources) ?? nearest;
-    const { baseUrl, paths } = config.options;
-    for (const name in paths) paths[name] = paths[name].map((path) => config.resolvePath(path, baseUrl));
-    return { ...config, isReferenced: config !== nearest };
-  } catch (error) {
-    if (!(error instanceof TypeError)) throw error;
-    throw new ConfigError(file, `a value has the wrong type, here or in a file that this names (${error.message})`);
-  }
+  const file = findTsconfig(dirname(entry));
+  if (!file) return { options: {}, files: [] };
+  const nearest = load(file, sources);
+  const config = findOwner(nearest, entry, sources) ?? nearest;
+  return { ...config, isReferenced: config !== nearest };
 }

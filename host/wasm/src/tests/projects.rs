@@ -138,6 +138,8 @@ mod slow {
         for (tsconfig, expected) in [
             (r#"{ "extends": "@repo/config" }"#, "which it extends: install the project's packages"),
             (r#"{ "extends": "./tsconfig.json" }"#, "tsconfig.json: it extends itself"),
+            (r#"{ "extends": "./generated" }"#, "which it extends: correct the path"),
+            (r#"{ "include": ["src"] "exclude": [] }"#, r#"Expected "," in JSON"#),
             ("{}", "add `?raw` to its path"),
         ] {
             let log = try_build(&format!("{pack}\n-- tsconfig.json --\n{tsconfig}")).err().unwrap();
