@@ -56,8 +56,11 @@ impl Report {
         match DeTable::parse(text) {
             Ok(table) => Some(self.convert("", &DeValue::Table(table.into_inner()), &line_at)),
             Err(error) => {
-                let problem = Problem { key: None, reason: error.message().to_owned() };
-                self.problems.push((line_at(error.span().map_or(0, |span| span.start)), problem));
+                let offset = error.span().map_or(0, |span| span.start);
+                let line = text.split('\n').nth(newlines.partition_point(|newline| *newline < offset));
+                let hint = line.unwrap_or_default().chars().find_map(describe_pasted).unwrap_or_default();
+                let problem = Problem { key: None, reason: format!("{}{hint}", error.message()) };
+                self.problems.push((line_at(offset), problem));
                 None
             }
         }
@@ -188,4 +191,35 @@ fn replace_quote(reason: &str, text: &str, position: &str) -> String {
 pub(crate) fn join(path: &str, key: &str) -> String {
     let separator = (!path.is_empty()).then_some('.');
     path.chars().chain(separator).chain(key.chars()).take(PATH_CHARS_MAX).collect()
+}
+
+/// Describes a character that text from a web page brings along, and that the reader of a syntax error cannot see.
+fn describe_pasted(character: char) -> Option<String> {
+    let kind = match character {
+        '‘' | '’' | '“' | '”' => "a curly quote",
+        '\u{200b}' | '\u{2060}' => "an invisible character",
+        _ if character.is_whitespace() && !character.is_ascii() => "a special space",
+        _ => return None,
+    };
+    Some(format!(" (the line has {kind}, U+{:04X})", u32::from(character)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn syntax_error_points_at_a_pasted_character() {
+        for (line, expected) in [
+            ("name\u{a0}= 'a'", Some("a special space, U+00A0)")),
+            ("name = “a”", Some("a curly quote, U+201C)")),
+            ("\u{200b}name = 'a'", Some("an invisible character, U+200B)")),
+            ("name = Zoë", None),
+        ] {
+            let mut report = Report::default();
+            assert_eq!(report.parse_toml("a.toml", &format!("# “Other”\n{line}\n")), None);
+            let message = report.into_messages().concat();
+            assert_eq!(message.split_once(" (the line has ").map(|(_, hint)| hint), expected, "{message}");
+        }
+    }
 }
