@@ -1,7 +1,7 @@
 //! The [`Driver`] for a SQL destination on the MySQL family: it executes a flow's statement, and maintains the
 //! receipts.
 //!
-//! It has its own implementation of the wire protocol, in the submodules, so that it can bound what the server sends.
+//! It has its own client, built on the packets of `mysql_common`, so that it can bound what the server sends.
 //! The protocol has no pipelining, so each row of parameters takes a round trip.
 //!
 //! The table of receipts also has a permanent mark for each destination, whose absence shows that it has been emptied.
@@ -22,6 +22,8 @@ use std::collections::HashMap;
 
 use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
+use mysql_common::Value;
+use mysql_common::value::convert::from_value_opt;
 
 use self::connection::{Connection, Values};
 use self::errors::check_warning;
@@ -29,7 +31,7 @@ use self::inference::{Conversion, Conversions};
 pub(super) use self::login::Login;
 use self::members::MemberCheck;
 use self::packets::Error;
-use self::types::check_range;
+use self::types::{check_range, column_name, to_json};
 use super::coercion::{coerce, has_long_number};
 use super::receipts::NAMES_LISTED_MAX;
 use super::statement::TENANT;
@@ -128,9 +130,9 @@ impl MySql {
         let mut reply = self.connection.execute(&statement.sql, values).await?;
         let mut output = Output::default();
         while let Some(row) = reply.next().await? {
-            let columns = reply.columns.iter().zip(&row).map(|(column, raw)| {
-                let declared = statement.types.get(&column.name).copied();
-                Ok((column.name.as_str(), column.to_json(raw.as_deref(), declared)?))
+            let columns = reply.columns.iter().zip(&row).map(|(column, value)| {
+                let name = column_name(column);
+                Ok((name, to_json(column, value, statement.types.get(name).copied())?))
             });
             output.push(columns, budget)?;
             output.count += 1;
@@ -233,14 +235,10 @@ impl Driver for MySql {
         let values = Vec::from_iter(ids.iter().chain(marks).map(|id| Bound::Bytes(id.to_vec())));
         let mut stored = Vec::new();
         for row in self.execute(&select, &values).await? {
-            let [Some(id), key_count, result] = &row[..] else { return Err(Error::malformed().into()) };
-            let key_count =
-                key_count.as_deref().map(<[u8; 8]>::try_from).transpose().map_err(|_| Error::malformed())?;
-            stored.push(StoredReceipt {
-                id: id.to_vec(),
-                key_count: key_count.map(i64::from_le_bytes),
-                result: result.as_deref().map(<[u8]>::to_vec),
-            });
+            let [Value::Bytes(id), key_count, result] = &row[..] else { return Err(Error::malformed().into()) };
+            let key_count = from_value_opt(key_count.clone()).map_err(|_| Error::malformed())?;
+            let result = from_value_opt(result.clone()).map_err(|_| Error::malformed())?;
+            stored.push(StoredReceipt { id: id.clone(), key_count, result });
         }
         Ok(stored)
     }
@@ -381,5 +379,6 @@ fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversio
 
 /// Returns a value in a row of text, which is empty if it is missing.
 fn text(row: &Values, index: usize) -> &str {
-    row.get(index).and_then(|value| str::from_utf8(value.as_ref()?).ok()).unwrap_or_default()
+    let Some(Value::Bytes(bytes)) = row.get(index) else { return "" };
+    str::from_utf8(bytes).unwrap_or_default()
 }

@@ -8,28 +8,24 @@
 //! A request fails if the previous reply has not been read to its end. Only [`Connection::close`] works then.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
-use bytes::{Buf as _, Bytes};
+use mysql_common::Value;
+use mysql_common::constants::{CapabilityFlags, ColumnType, Command, StatusFlags};
+use mysql_common::io::ParseBuf;
+use mysql_common::packets::session_state_change::SessionStateChange;
+use mysql_common::packets::{
+    Column, CommonOkPacket, OkPacket, OkPacketDeserializer, OkPacketKind, OldEofPacket, ResultSetTerminator, StmtPacket,
+};
+use mysql_common::proto::{Binary, Text};
+use mysql_common::row::RowDeserializer;
+use mysql_common::value::ServerSide;
 
 use super::errors::PACKET_TOO_LARGE;
-use super::packets::{EOF, Error, OK, Packets, take_bytes, take_integer, take_string};
-use super::types::{Column, encode_parameters};
+use super::packets::{EOF, Error, OK, Packets, parse};
+use super::types::encode_parameters;
 use crate::destination::values::Bound;
 
-const COM_QUIT: u8 = 0x01;
-const COM_QUERY: u8 = 0x03;
-const COM_STMT_PREPARE: u8 = 0x16;
-const COM_STMT_EXECUTE: u8 = 0x17;
-const COM_STMT_CLOSE: u8 = 0x19;
-
-/// The flag in a status that announces another result.
-const MORE_RESULTS: u16 = 8;
-/// The flag in a status that announces changes of the session's state.
-const STATE_CHANGED: u16 = 0x4000;
-/// The kind of such a change that describes the transaction, with a letter for each thing that it has done.
-const TRANSACTION_STATE: u8 = 5;
-/// Stands for `NULL` in a row of the text protocol.
-const NULL: u8 = 0xfb;
 /// The servers' own limit on a table.
 const COLUMNS_MAX: u64 = 4_096;
 /// Number of statements that a connection keeps prepared.
@@ -59,8 +55,8 @@ pub(super) struct Prepared {
     pub(super) parameters: Vec<Column>,
 }
 
-/// The values of a row. Those of a prepared statement are in the binary form.
-pub(super) type Values = Vec<Option<Bytes>>;
+/// The values of a row. Only those of a prepared statement are typed, and the others are text.
+pub(super) type Values = Vec<Value>;
 
 /// A reply that is being read.
 pub(super) struct Reply<'a> {
@@ -69,7 +65,7 @@ pub(super) struct Reply<'a> {
     /// Whether the column descriptions of a result have been read, so that rows or its end come next.
     is_in_rows: bool,
     /// Describes the latest row.
-    pub(super) columns: Vec<Column>,
+    pub(super) columns: Arc<[Column]>,
     /// Known after the last row.
     pub(super) affected_rows: u64,
     /// Known after the last row.
@@ -117,7 +113,7 @@ impl Connection {
 
     /// Executes statements that have no parameters, and returns their rows as text.
     pub(super) async fn query(&mut self, sql: &str) -> Result<Vec<Values>, Error> {
-        self.request(COM_QUERY, sql.as_bytes()).await?;
+        self.request(Command::COM_QUERY, sql.as_bytes()).await?;
         Reply::new(self, false).collect().await
     }
 
@@ -138,30 +134,25 @@ impl Connection {
 
     /// Has the server parse a statement, which the caller must [deallocate](Self::deallocate).
     pub(super) async fn prepare(&mut self, sql: &str) -> Result<Prepared, Error> {
-        self.request(COM_STMT_PREPARE, sql.as_bytes()).await?;
-        let mut payload = self.receive().await?;
-        if payload.get_u8() != OK {
-            return Err(Error::malformed());
-        }
-        let id = payload.try_get_u32_le()?;
-        let column_count = payload.try_get_u16_le()?;
-        let parameters = self.receive_columns(payload.try_get_u16_le()?.into()).await?;
+        self.request(Command::COM_STMT_PREPARE, sql.as_bytes()).await?;
+        let statement: StmtPacket = parse(&self.receive().await?, ())?;
+        let parameters = self.receive_columns(statement.num_params().into()).await?;
         // Each result describes its columns again.
-        self.receive_columns(column_count.into()).await?;
+        self.receive_columns(statement.num_columns().into()).await?;
         self.is_in_reply = false;
-        Ok(Prepared { id, parameters })
+        Ok(Prepared { id: statement.statement_id(), parameters })
     }
 
     pub(super) async fn execute_prepared(&mut self, id: u32, values: &[Bound]) -> Result<Reply<'_>, Error> {
         // There is no cursor, and one iteration.
         let mut arguments = [&id.to_le_bytes()[..], &[0, 1, 0, 0, 0]].concat();
         encode_parameters(&mut arguments, values);
-        self.request(COM_STMT_EXECUTE, &arguments).await?;
+        self.request(Command::COM_STMT_EXECUTE, &arguments).await?;
         Ok(Reply::new(self, true))
     }
 
     pub(super) async fn deallocate(&mut self, id: u32) -> Result<(), Error> {
-        self.request(COM_STMT_CLOSE, &id.to_le_bytes()).await?;
+        self.request(Command::COM_STMT_CLOSE, &id.to_le_bytes()).await?;
         // This command has no reply.
         self.is_in_reply = false;
         Ok(())
@@ -169,11 +160,11 @@ impl Connection {
 
     /// Ends the session, which rolls back. The server closes the connection only after it has ended earlier requests.
     pub(super) async fn close(&mut self) -> Result<(), Error> {
-        self.packets.send_command(&[COM_QUIT]).await?;
+        self.packets.send_command(&[Command::COM_QUIT as u8]).await?;
         self.packets.drain().await
     }
 
-    async fn request(&mut self, command: u8, arguments: &[u8]) -> Result<(), Error> {
+    async fn request(&mut self, command: Command, arguments: &[u8]) -> Result<(), Error> {
         // The server would reset the connection for such a large request. That looks like an outage, and would recur
         // with every retry, so the server's error for it is returned without sending anything.
         if 1 + arguments.len() >= self.request_bytes_max {
@@ -184,10 +175,10 @@ impl Connection {
             return Err(Error::connection("an earlier reply is unfinished"));
         }
         self.is_in_reply = true;
-        self.packets.send_command(&[&[command][..], arguments].concat()).await
+        self.packets.send_command(&[&[command as u8][..], arguments].concat()).await
     }
 
-    async fn receive(&mut self) -> Result<Bytes, Error> {
+    async fn receive(&mut self) -> Result<Vec<u8>, Error> {
         let received = self.packets.receive().await;
         if matches!(received, Err(Error::Server { .. })) {
             self.is_in_reply = false;
@@ -198,7 +189,7 @@ impl Connection {
     async fn receive_columns(&mut self, count: u64) -> Result<Vec<Column>, Error> {
         let mut columns = Vec::new();
         for _ in 0..count {
-            columns.push(Column::parse(self.receive().await?)?);
+            columns.push(parse::<Column>(&self.receive().await?, ())?);
         }
         if count > 0 && self.marks_end_of_columns {
             self.receive().await?;
@@ -209,26 +200,20 @@ impl Connection {
 
 impl<'a> Reply<'a> {
     fn new(connection: &'a mut Connection, is_binary: bool) -> Self {
-        Self { connection, is_binary, is_in_rows: false, columns: Vec::new(), affected_rows: 0, warnings: 0 }
+        Self { connection, is_binary, is_in_rows: false, columns: Arc::default(), affected_rows: 0, warnings: 0 }
     }
 
     /// Returns the next row of any of the reply's results.
     pub(super) async fn next(&mut self) -> Result<Option<Values>, Error> {
         while self.connection.is_in_reply {
-            let mut payload = self.connection.receive().await?;
-            match (self.is_in_rows, payload[0]) {
+            let payload = self.connection.receive().await?;
+            match (self.is_in_rows, &payload[..]) {
+                (false, [OK, ..]) => self.end_result::<CommonOkPacket>(&payload)?,
+                (false, _) => self.begin_result(&payload).await?,
+                (true, [EOF, _, _, _, _]) => self.end_result::<OldEofPacket>(&payload)?,
                 // A row of text could also start with `EOF`, but only if it has 16 MiB, which the meter does not allow.
-                (true, EOF) | (false, OK) => self.end_result(payload)?,
-                (true, _) if self.is_binary => return self.parse_binary_row(payload).map(Some),
-                (true, _) => return self.parse_text_row(payload).map(Some),
-                (false, _) => {
-                    let count = take_integer(&mut payload)?;
-                    if count > COLUMNS_MAX {
-                        return Err(Error::malformed());
-                    }
-                    self.columns = self.connection.receive_columns(count).await?;
-                    self.is_in_rows = true;
-                }
+                (true, [EOF, ..]) => self.end_result::<ResultSetTerminator>(&payload)?,
+                (true, _) => return self.parse_row(&payload).map(Some),
             }
         }
         Ok(None)
@@ -251,71 +236,112 @@ impl<'a> Reply<'a> {
         Ok(rows)
     }
 
-    fn end_result(&mut self, mut payload: Bytes) -> Result<(), Error> {
-        payload.advance(1);
-        // The older of the two forms has only these fields, and in the other order.
-        let status = if payload.len() == 4 {
-            self.warnings = payload.get_u16_le();
-            payload.get_u16_le()
-        } else {
-            self.affected_rows = take_integer(&mut payload)?;
-            let _last_insert_id = take_integer(&mut payload)?;
-            let status = payload.try_get_u16_le()?;
-            self.warnings = payload.try_get_u16_le()?;
-            // A proxy may pass on the flag without the changes.
-            if status & STATE_CHANGED != 0
-                && let Ok(Some(state)) = transaction_state(payload)
-            {
-                // The letter `w` stands for a write to a table without transactions.
-                self.connection.has_unsafe_write = state.contains(&b'w');
-            }
-            status
-        };
-        self.is_in_rows = false;
-        self.connection.is_in_reply = status & MORE_RESULTS != 0;
+    async fn begin_result(&mut self, payload: &[u8]) -> Result<(), Error> {
+        use ColumnType::*;
+
+        let count = ParseBuf(payload).checked_eat_lenenc_int().filter(|count| (1..=COLUMNS_MAX).contains(count));
+        self.columns = self.connection.receive_columns(count.ok_or_else(Error::malformed)?).await?.into();
+        self.is_in_rows = true;
+        // These types are internal to servers, and the library would panic on their values.
+        let internal =
+            [MYSQL_TYPE_TIMESTAMP2, MYSQL_TYPE_DATETIME2, MYSQL_TYPE_TIME2, MYSQL_TYPE_TYPED_ARRAY, MYSQL_TYPE_UNKNOWN];
+        if self.is_binary && self.columns.iter().any(|column| internal.contains(&column.column_type())) {
+            return Err(Error::malformed());
+        }
         Ok(())
     }
 
-    fn parse_text_row(&self, mut payload: Bytes) -> Result<Values, Error> {
-        let mut values = Vec::new();
-        for _ in &self.columns {
-            if payload.first() == Some(&NULL) {
-                payload.advance(1);
-                values.push(None);
-            } else {
-                values.push(Some(take_string(&mut payload)?));
-            }
-        }
-        Ok(values)
+    fn parse_row(&self, payload: &[u8]) -> Result<Values, Error> {
+        let columns = Arc::clone(&self.columns);
+        let row = if self.is_binary {
+            parse::<RowDeserializer<ServerSide, Binary>>(payload, columns)?.into_inner()
+        } else {
+            parse::<RowDeserializer<ServerSide, Text>>(payload, columns)?.into_inner()
+        };
+        Ok(row.unwrap())
     }
 
-    fn parse_binary_row(&self, mut payload: Bytes) -> Result<Values, Error> {
-        payload.advance(1);
-        // The first two bits are unused.
-        let nulls = take_bytes(&mut payload, (self.columns.len() + 2).div_ceil(8))?;
-        let mut values = Vec::new();
-        for (bit, column) in (2_usize..).zip(&self.columns) {
-            let is_null = nulls[bit / 8] & (1 << (bit % 8)) != 0;
-            values.push(match column.fixed_bytes() {
-                _ if is_null => None,
-                Some(count) => Some(take_bytes(&mut payload, count)?),
-                None => Some(take_string(&mut payload)?),
-            });
+    fn end_result<Kind: OkPacketKind>(&mut self, payload: &[u8]) -> Result<(), Error> {
+        // A proxy may pass on the flag that announces changes of the session, without the changes.
+        let end: OkPacket<'_> = parse::<OkPacketDeserializer<'_, Kind>>(payload, CapabilityFlags::CLIENT_SESSION_TRACK)
+            .or_else(|_| parse(payload, CapabilityFlags::empty()))?
+            .into_inner();
+        for change in end.session_state_info().unwrap_or_default() {
+            if let Ok(SessionStateChange::TransactionState(state)) = change.decode() {
+                // The letter `w` stands for a write to a table without transactions.
+                self.connection.has_unsafe_write = state.as_bytes().contains(&b'w');
+            }
         }
-        Ok(values)
+        self.affected_rows = end.affected_rows();
+        self.warnings = end.warnings();
+        self.is_in_rows = false;
+        self.connection.is_in_reply = end.status_flags().contains(StatusFlags::SERVER_MORE_RESULTS_EXISTS);
+        Ok(())
     }
 }
 
-/// Finds the state of the transaction in what follows the warnings of an `OK` packet.
-fn transaction_state(mut payload: Bytes) -> Result<Option<Bytes>, Error> {
-    let _message = take_string(&mut payload)?;
-    let mut changes = take_string(&mut payload)?;
-    while !changes.is_empty() {
-        let kind = changes.get_u8();
-        let mut change = take_string(&mut changes)?;
-        if kind == TRANSACTION_STATE {
-            return take_string(&mut change).map(Some);
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use super::super::types::to_json;
+    use super::*;
+    use crate::meter::Meter;
+
+    /// The packets of a result with one `BIGINT`, whose end reports a write to a table without transactions.
+    const RESULT: [&[u8]; 4] = [
+        b"\x01",
+        b"\x03def\0\0\0\x01n\0\x0c\x3f\0\x14\0\0\0\x08\0\0\0\0\0",
+        b"\0\0\x07\0\0\0\0\0\0\0",
+        b"\xfe\0\0\0\x40\0\0\0\x0b\x05\x09\x08T___w___",
+    ];
+
+    /// Returns the JSON of the values in a reply, and [`Connection::has_unsafe_write`].
+    async fn read(reply: &[impl AsRef<[u8]>]) -> Result<(Vec<String>, bool), Error> {
+        let mut stream = Vec::new();
+        for payload in reply.iter().map(AsRef::as_ref) {
+            stream.extend([payload.len() as u8, 0, 0, 0].iter().chain(payload));
+        }
+        let socket = tokio::io::join(Cursor::new(stream), tokio::io::sink());
+        let mut connection = Connection::new(Packets::new(Box::new(socket) as _, Meter::new()), false);
+        let mut reply = connection.execute_prepared(1, &[]).await?;
+        let mut values = Vec::new();
+        while let Some(row) = reply.next().await? {
+            values.extend(to_json(&reply.columns[0], &row[0], None));
+        }
+        Ok((values, connection.has_unsafe_write))
+    }
+
+    #[tokio::test]
+    async fn result_ends_with_the_state_of_the_transaction_unless_a_proxy_has_dropped_it() {
+        let [count, column, row, end] = RESULT;
+        assert_eq!(read(&RESULT).await.unwrap(), (vec!["7".to_owned()], true));
+        for end in [&end[..7], &end[..8], b"\xfe\0\0\0\0"] {
+            assert_eq!(read(&[count, column, row, end]).await.unwrap(), (vec!["7".to_owned()], false));
         }
     }
-    Ok(None)
+
+    #[tokio::test]
+    async fn error_is_read_with_or_without_its_state() {
+        for (payload, expected) in [(&b"\xff\x10\x04#08004full"[..], "08004"), (b"\xff\x10\x04full", "HY000")] {
+            let Err(Error::Server { number, state, message }) = read(&[payload]).await else { panic!("no error") };
+            assert_eq!((number, state.as_str(), message.as_str()), (1040, expected, "full"));
+        }
+    }
+
+    /// The library's parsers assume a friendly server in places.
+    #[tokio::test]
+    async fn damaged_reply_causes_no_panic() {
+        for (index, payload) in RESULT.into_iter().enumerate() {
+            for offset in 0..payload.len() {
+                let mut reply = RESULT.map(<[u8]>::to_vec);
+                for byte in 0..=u8::MAX {
+                    reply[index][offset] = byte;
+                    let _ = read(&reply).await;
+                }
+                reply[index].truncate(offset);
+                let _ = read(&reply).await;
+            }
+        }
+    }
 }

@@ -14,7 +14,7 @@ use forebay_core::model::sql::ValueType;
 use super::connection::Connection;
 use super::dry_run::dry_run;
 use super::packets::Error;
-use super::types::Column;
+use super::types;
 use crate::destination::statement::TENANT;
 use crate::destination::values::Bound;
 use crate::destination::{CallError, Statement};
@@ -50,7 +50,7 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
     let mut conversions = vec![None; statement.parameters.len()];
     if !connection.is_mariadb {
         for index in strings {
-            conversions[index] = prepared.parameters.get(index).and_then(Column::conversion);
+            conversions[index] = prepared.parameters.get(index).and_then(types::conversion);
         }
     } else if !strings.is_empty() {
         // The planner calls functions that claim to be deterministic, and those could write.

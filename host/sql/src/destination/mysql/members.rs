@@ -186,7 +186,8 @@ impl Outline<'_> {
         let mut parts = name_parts(other_operand(self.tokens, start, last));
         let Some(name) = parts.next().filter(|name| !name.is_empty()) else { return Vec::new() };
         // A qualifier may name a derived table, which can have the columns of any other.
-        self.columns_named(name, parts.next().filter(|_| self.derived.is_empty()).as_deref())
+        let qualifier = if self.derived.is_empty() { parts.next() } else { None };
+        self.columns_named(name, qualifier.as_deref())
     }
 
     /// Returns the columns that a derived one meets without being an operand: through `SELECT *`, or a join by name.

@@ -1,12 +1,17 @@
-//! The packet layer of our own MySQL client for SQL destinations, and the protocol's encodings of integers and strings.
+//! Sends and receives the packets of a SQL destination on the MySQL family. `mysql_common` parses their payloads.
 //!
 //! A packet has a length of three bytes, a sequence number and a payload. Each length is charged to a [`Meter`] before
-//! the payload is read, which bounds what a server can make the host allocate. See
-//! <https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html>.
+//! the payload is read, which bounds what a server can make the host allocate. The library's own decoder has no such
+//! hook.
 
 use std::io;
 
-use bytes::{Buf as _, Bytes, TryGetError};
+use bytes::BytesMut;
+use mysql_common::constants::{CapabilityFlags, MAX_PAYLOAD_LEN};
+use mysql_common::io::ParseBuf;
+use mysql_common::packets::ErrPacket;
+use mysql_common::proto::codec::packet_to_chunks;
+use mysql_common::proto::{MyDeserialize, MySerialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::task::coop::consume_budget;
 
@@ -19,8 +24,6 @@ pub(super) const OK: u8 = 0x00;
 pub(super) const EOF: u8 = 0xfe;
 const ERR: u8 = 0xff;
 
-/// A payload of this length continues in the next packet.
-const PAYLOAD_BYTES_MAX: usize = 0xff_ffff;
 /// The least that a packet is charged, because each takes an allocation. Legitimate results still fit, because the JSON
 /// of a row is at least half this long.
 const PACKET_BYTES_MIN: usize = 14;
@@ -47,12 +50,6 @@ impl Error {
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         Self::Connection(error.into())
-    }
-}
-
-impl From<TryGetError> for Error {
-    fn from(_: TryGetError) -> Self {
-        Self::malformed()
     }
 }
 
@@ -94,21 +91,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Packets<S> {
         self.send(payload).await
     }
 
-    pub(super) async fn send(&mut self, payload: &[u8]) -> Result<(), Error> {
+    pub(super) async fn send(&mut self, mut payload: &[u8]) -> Result<(), Error> {
         if self.is_broken {
             return Err(Error::connection("the connection is closed"));
         }
         // The flag stays set if the write fails or is cancelled, which may leave half a packet on the wire.
         self.is_broken = true;
-        let mut bytes = Vec::with_capacity(payload.len() + 4);
-        // The last packet is never full, even if that leaves it empty.
-        for start in (0..=payload.len()).step_by(PAYLOAD_BYTES_MAX) {
-            let part = &payload[start..payload.len().min(start + PAYLOAD_BYTES_MAX)];
-            bytes.extend_from_slice(&part.len().to_le_bytes()[..3]);
-            bytes.push(self.sequence);
-            bytes.extend_from_slice(part);
-            self.sequence = self.sequence.wrapping_add(1);
-        }
+        let mut bytes = BytesMut::new();
+        self.sequence = packet_to_chunks(self.sequence, &mut payload, &mut bytes);
         self.socket.write_all(&bytes).await?;
         self.socket.flush().await?;
         self.is_broken = false;
@@ -116,36 +106,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Packets<S> {
     }
 
     /// Returns the next payload, which is never empty.
-    pub(super) async fn receive(&mut self) -> Result<Bytes, Error> {
-        let mut payload = self.read_payload().await.inspect_err(|_| self.is_broken = true)?;
-        if payload[0] != ERR {
-            return Ok(payload);
-        }
-        payload.advance(1);
-        let number = payload.try_get_u16_le()?;
-        let (state, message) = match &payload[..] {
-            [b'#', rest @ ..] => rest.split_at_checked(5).ok_or_else(Error::malformed)?,
-            message => (&b"HY000"[..], message),
+    pub(super) async fn receive(&mut self) -> Result<Vec<u8>, Error> {
+        let payload = self.read_payload().await.inspect_err(|_| self.is_broken = true)?;
+        let capabilities = match payload[..] {
+            [ERR, _, _, b'#', ..] => CapabilityFlags::CLIENT_PROTOCOL_41,
+            // An error in place of the greeting has no SQLSTATE.
+            [ERR, ..] => CapabilityFlags::empty(),
+            _ => return Ok(payload),
         };
-        let [state, message] = [state, message].map(|text| String::from_utf8_lossy(text).into_owned());
-        Err(Error::Server { number, state, message })
+        let ErrPacket::Error(error) = parse::<ErrPacket<'_>>(&payload, capabilities)? else {
+            return Err(Error::malformed());
+        };
+        let state = error.sql_state_ref().map_or_else(|| "HY000".to_owned(), |state| state.as_str().into_owned());
+        Err(Error::Server { number: error.error_code(), state, message: error.message_str().into_owned() })
     }
 
-    async fn read_payload(&mut self) -> Result<Bytes, Error> {
+    async fn read_payload(&mut self) -> Result<Vec<u8>, Error> {
         // The buffer can hold thousands of packets, and only a read of the socket would yield.
         consume_budget().await;
         let header = self.socket.read_u32_le().await?;
-        let length = header as usize & PAYLOAD_BYTES_MAX;
+        let length = header as usize & MAX_PAYLOAD_LEN;
         self.sequence = header.to_le_bytes()[3].wrapping_add(1);
         self.meter.charge(PACKET_BYTES_MIN.max(4 + length))?;
         // A payload of the maximum length would continue in another packet. The meter never allows that much, so
         // continuations are not implemented.
-        if length == 0 || length == PAYLOAD_BYTES_MAX {
+        if length == 0 || length == MAX_PAYLOAD_LEN {
             return Err(Error::malformed());
         }
         let mut payload = vec![0; length];
         self.socket.read_exact(&mut payload).await?;
-        Ok(payload.into())
+        Ok(payload)
     }
 
     /// Discards whatever arrives until the server closes the connection. It may start in the middle of a packet.
@@ -163,45 +153,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Packets<S> {
     }
 }
 
-/// Takes an integer of variable length from the start of a payload.
-pub(super) fn take_integer(payload: &mut Bytes) -> Result<u64, Error> {
-    match payload.try_get_u8()? {
-        small @ ..=0xfa => Ok(small.into()),
-        0xfc => Ok(payload.try_get_uint_le(2)?),
-        0xfd => Ok(payload.try_get_uint_le(3)?),
-        0xfe => Ok(payload.try_get_u64_le()?),
-        _ => Err(Error::malformed()),
-    }
+pub(super) fn parse<'a, T: MyDeserialize<'a>>(payload: &'a [u8], context: T::Ctx) -> Result<T, Error> {
+    ParseBuf(payload).parse(context).map_err(|_| Error::malformed())
 }
 
-pub(super) fn take_bytes(payload: &mut Bytes, count: usize) -> Result<Bytes, Error> {
-    if count <= payload.len() { Ok(payload.split_to(count)) } else { Err(Error::malformed()) }
-}
-
-/// Takes a string that starts with its length.
-pub(super) fn take_string(payload: &mut Bytes) -> Result<Bytes, Error> {
-    let length = usize::try_from(take_integer(payload)?).map_err(|_| Error::malformed())?;
-    take_bytes(payload, length)
-}
-
-/// Takes a string that ends with a zero byte, or with the payload.
-pub(super) fn take_terminated(payload: &mut Bytes) -> Bytes {
-    let length = payload.iter().position(|byte| *byte == 0).unwrap_or(payload.len());
-    let text = payload.split_to(length);
-    payload.advance(payload.len().min(1));
-    text
-}
-
-/// Appends a string that starts with its length.
-pub(super) fn put_string(payload: &mut Vec<u8>, string: &[u8]) {
-    match u8::try_from(string.len()) {
-        Ok(small @ ..=0xfa) => payload.push(small),
-        _ => {
-            payload.push(0xfe);
-            payload.extend_from_slice(&(string.len() as u64).to_le_bytes());
-        }
-    }
-    payload.extend_from_slice(string);
+pub(super) fn serialize(packet: &impl MySerialize) -> Vec<u8> {
+    let mut payload = Vec::new();
+    packet.serialize(&mut payload);
+    payload
 }
 
 #[cfg(test)]
