@@ -210,7 +210,7 @@ impl<'a> Audit<'a> {
 }
 
 /// Parses the ID of a message or a run.
-fn parse_row_id(id: &str) -> Option<RowId> {
+pub(crate) fn parse_row_id(id: &str) -> Option<RowId> {
     match id.parse() {
         Ok(message) => Some(RowId::Message(message)),
         Err(_) => id.parse().ok().map(RowId::WorkItem),

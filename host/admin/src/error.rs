@@ -101,7 +101,7 @@ impl ApiError {
             ApiError::Refused { code, .. } => *code,
             ApiError::Invalid(_) => error_codes::INVALID,
             ApiError::Unauthorized | ApiError::TokenExpired => error_codes::UNAUTHORIZED,
-            ApiError::Forbidden(_) | ApiError::Tenant(TenantError::Forbidden(_)) => error_codes::FORBIDDEN,
+            ApiError::Forbidden(_) => error_codes::FORBIDDEN,
             ApiError::NotFound(_) => error_codes::NOT_FOUND,
             ApiError::TooLarge(_) => error_codes::TOO_LARGE,
             ApiError::Busy | ApiError::UnreadResponses => error_codes::BUSY,
@@ -118,10 +118,8 @@ impl ApiError {
             ApiError::Rollout(RolloutError::Rejected(_)) => error_codes::PACK_REJECTED,
             ApiError::Rollout(RolloutError::NotFound(_)) => error_codes::NOT_FOUND,
             ApiError::Rollout(RolloutError::Conflict(_)) => error_codes::CONFLICT,
-            ApiError::Unprocessable(_) | ApiError::Tenant(TenantError::Invalid(_)) => error_codes::UNPROCESSABLE,
-            ApiError::Tenant(TenantError::NotFound(_)) => error_codes::NOT_FOUND,
-            ApiError::Tenant(TenantError::Conflict(_) | TenantError::Taken) => error_codes::CONFLICT,
-            ApiError::Tenant(TenantError::Store(error)) => store_code(error),
+            ApiError::Unprocessable(_) => error_codes::UNPROCESSABLE,
+            ApiError::Tenant(error) => tenant_code(error),
             ApiError::Timeout => error_codes::TIMEOUT,
             ApiError::Store(error) | ApiError::Rollout(RolloutError::Store(error)) => store_code(error),
         }
@@ -134,7 +132,8 @@ impl ApiError {
         let Some(code) = response.extensions().get::<Code>().copied().filter(|code| hidden.contains(code)) else {
             return response;
         };
-        let error = ErrorDetail { code: code.name.to_owned(), message: code.description.to_owned(), state: None };
+        let error =
+            ErrorDetail { code: code.name.to_owned(), message: code.description.to_owned(), state: None, reason: None };
         let (mut parts, _) = response.into_parts();
         parts.headers.remove(header::CONTENT_LENGTH);
         (parts, Json(ErrorBody { error })).into_response()
@@ -148,7 +147,11 @@ impl ApiError {
         };
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         let state = if let ApiError::Refused { state, .. } = self { *state } else { None };
-        ErrorDetail { code: self.code().name.to_owned(), message, state: state.map(str::to_owned) }
+        let reason = match self {
+            ApiError::Tenant(TenantError::NotConnected { reason, .. }) => Some((*reason).to_owned()),
+            _ => None,
+        };
+        ErrorDetail { code: self.code().name.to_owned(), message, state: state.map(str::to_owned), reason }
     }
 }
 
@@ -169,6 +172,17 @@ fn without_rejected_value(message: &str) -> String {
     } else {
         let kind = value.split(['"', '`']).next().unwrap_or_default();
         format!("{}{tail}", format!("{head}{kind}").trim_end())
+    }
+}
+
+fn tenant_code(error: &TenantError) -> Code {
+    match error {
+        TenantError::Invalid(_) => error_codes::UNPROCESSABLE,
+        TenantError::Forbidden(_) => error_codes::FORBIDDEN,
+        TenantError::NotFound(_) => error_codes::NOT_FOUND,
+        TenantError::Conflict(_) | TenantError::Taken => error_codes::CONFLICT,
+        TenantError::NotConnected { error, .. } => tenant_code(error),
+        TenantError::Store(error) => store_code(error),
     }
 }
 

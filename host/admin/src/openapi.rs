@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_api::{ErrorBody, Notification};
+use forebay_publisher::destinations::effective_schema;
 use serde_json::{Map, Value, json};
 
 use self::schemas::{Schemas, pascal_case};
@@ -50,6 +51,7 @@ pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
     let notification = Notification::content();
     let contents = operations.iter().flat_map(|operation| operation.contents());
     let mut schemas = Schemas::new(contents.chain([&error, &notification]));
+    schemas.define("DestinationSettings", effective_schema());
     let notification = schemas.content("Notification", &notification);
     let error = schemas.content("ErrorBody", &error);
     let mut paths = Map::new();

@@ -21,6 +21,7 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::work_item::WorkType;
+use forebay_publisher::destinations::{KeyRule, StoredKeys};
 use forebay_store::{RowId, ScheduleId, StoredRun};
 use forebay_tenants::Access;
 use serde_json::{Map, Value};
@@ -39,20 +40,14 @@ const CREDENTIAL_OPTIONS: &str = "tenant create_only type preset token username 
     access_token_pointer refresh_token_pointer expiry_pointer expiry_unit jwt_claims jwt_header jwt_lifetime_s \
     installation_id installation_token_url installations_url";
 
-/// The options of `put_destination` and `patch_destination`.
-const DESTINATION_OPTIONS: &str = "version reorder preset url secret credential subscribe headers idempotency_header \
-    deadline_ms attempts_max retry_initial_ms retry_max_ms pack_retries uncertain permanent_statuses response_rules \
-    idempotent idempotency_key_hours redirect_hosts rate_limit in_flight_initial in_flight_messages in_flight_mib \
-    list_brackets";
-
-/// The options of a destination that a tenant cannot change once an operator has set them.
-const DESTINATION_LIMITS: &str = "rate_limit in_flight_initial in_flight_messages in_flight_mib";
+/// The operations whose body has a destination's keys, each of which declares whether a tenant's token may set it.
+const DESTINATION_OPERATIONS: [&str; 2] = ["put_destination", "patch_destination"];
 
 /// The operations that a tenant's token may call if it has their role, each with the query parameters and body fields
 /// that it may set.
 const ALLOWED: &[(&str, &str)] = &[
     ("openapi", ""),
-    ("whoami", "run message"),
+    ("whoami", "run message ids"),
     ("show_tenant", ""),
     ("list_routes", "tenant"),
     ("list_rejections", "tenant route limit"),
@@ -100,8 +95,8 @@ const ALLOWED: &[(&str, &str)] = &[
     // Its configuration.
     ("list_destinations", "tenant"),
     ("show_destination", ""),
-    ("put_destination", DESTINATION_OPTIONS),
-    ("patch_destination", DESTINATION_OPTIONS),
+    ("put_destination", "version reorder"),
+    ("patch_destination", "version reorder"),
     ("remove_destination", "version pending"),
     ("list_credentials", "tenant name apps after limit"),
     ("show_credential", "tenant"),
@@ -160,27 +155,25 @@ pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json:
     for (name, value) in body.as_object().into_iter().flatten() {
         let is_unused =
             matches!(value, Value::Null | Value::Bool(false)) || value.as_array().is_some_and(Vec::is_empty);
-        if !is_unused && !is_listed(options, name) {
+        let is_own_key = DESTINATION_OPERATIONS.contains(&operation) && KeyRule::Tenant.applies_to(name);
+        if !is_unused && !is_own_key && !is_listed(options, name) {
             return caller.require_host(&format!("set `{}`", quotable(name)));
         }
     }
     Ok(())
 }
 
-/// Fails if a tenant's token changes a key of its destination that is not in [`DESTINATION_OPTIONS`], or a limit that
-/// an operator has set. `tenant_keys` are the keys of `old` that the tenant has set itself.
+/// Fails if a tenant's token changes a key of its destination that only an operator may.
 ///
 /// [`check_options`] is not enough for this. A preset can add a key that the request does not name. A replacement can
 /// also remove a key by omitting it.
 pub(crate) fn check_destination_keys(
     caller: &Caller,
-    old: &Map<String, Value>,
-    tenant_keys: &[String],
+    old: &StoredKeys,
     new: &Map<String, Value>,
 ) -> Result<(), ApiError> {
-    for key in old.keys().chain(new.keys()) {
-        let is_operators = is_listed(DESTINATION_LIMITS, key) && old.contains_key(key) && !tenant_keys.contains(key);
-        if old.get(key) != new.get(key) && (is_operators || !is_listed(DESTINATION_OPTIONS, key)) {
+    for key in old.values.keys().chain(new.keys()) {
+        if old.values.get(key) != new.get(key) && !old.is_open_to_tenant(key) {
             caller.require_host(&format!("add, change or remove the destination's `{}`", quotable(key)))?;
         }
     }

@@ -1,5 +1,7 @@
 //! Types for API tokens and the audit log.
 
+use std::collections::BTreeMap;
+
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
@@ -22,6 +24,9 @@ pub struct Identity {
     pub expires_at: Option<Timestamp>,
     /// IDs of the operations that the caller may use, and `OPERATION.OPTION` for the restricted options that it may set.
     pub operations: Vec<String>,
+    /// For each of the `ids` in the request, those batch operations in `operations` that would refuse it.
+    #[serde(default)]
+    pub refused: BTreeMap<String, Vec<String>>,
 }
 
 /// Request body of `POST /api/v1/tokens`.

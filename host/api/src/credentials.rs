@@ -23,6 +23,10 @@ pub struct Credential {
     /// unreadable.
     #[serde(rename = "type")]
     pub kind: Option<String>,
+    /// Whether an operator has set it. A tenant's token can then only patch its secrets. Otherwise, an operator can
+    /// only replace or remove it.
+    #[serde(default)]
+    pub by_operator: bool,
     /// Whether the credential works.
     pub state: CredentialState,
     /// The latest error.
@@ -173,6 +177,9 @@ pub struct PackSettings {
     pub defaults: BTreeMap<String, String>,
     /// The tenant's own values.
     pub overrides: BTreeMap<String, String>,
+    /// The overrides that an operator has set, which a tenant's token cannot change.
+    #[serde(default)]
+    pub operator_keys: Vec<String>,
 }
 
 /// Whether a credential works.

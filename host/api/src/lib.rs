@@ -139,6 +139,10 @@ pub struct ErrorDetail {
     /// Current state of the resource, if the request conflicts with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
+    /// Why the `fields` of a form have not connected the tenant. It is the error code that a link would report, such as
+    /// `key_rejected`, `invalid_field`, `check_failed`, `too_many_attempts`, `account_taken` or `account_mismatch`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 /// One page of results.

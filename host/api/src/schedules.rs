@@ -32,6 +32,10 @@ pub struct TenantSchedule {
     pub cadence: String,
     /// The period of the tenant or connection, or null if the manifest's cadence applies.
     pub every_seconds: Option<u32>,
+    /// Which of `paused` and `every_seconds` an operator has set. Only an operator can change them, or run the schedule
+    /// while `paused` is among them.
+    #[serde(default)]
+    pub operator_keys: Vec<String>,
     /// When its next run starts, or null unless it is active.
     pub next_at: Option<Timestamp>,
 }

@@ -98,6 +98,9 @@ pub struct StoredSecret {
     pub values: usize,
     /// ID of the key that encrypts them.
     pub key_id: Option<String>,
+    /// Whether an operator or the host has set it, so that a tenant's token cannot.
+    #[serde(default)]
+    pub by_operator: bool,
     /// When the secret was last changed.
     pub changed_at: Timestamp,
 }

@@ -1,5 +1,6 @@
 //! `forebay destination`: inspects, sets and deletes destinations at runtime.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -7,14 +8,15 @@ use forebay_api::{
     Binding, BindingUpdate, DestinationRemoved, DestinationSettings, DestinationStatus, DestinationUpdated,
     Destinations, PendingMessages,
 };
-use forebay_config::parse_destination_value;
+use forebay_config::{SCHEMA, parse_destination_value};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::redact::may_be_credential;
+use forebay_toml_schema::schema::properties;
 use serde_json::{Map, Value, json};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, display_or, format_fields, join_any, optional, plural, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, join_any, optional, sanitize};
 use super::search;
 use super::usage::NotAPair;
 
@@ -223,18 +225,18 @@ fn binding_table(bindings: &[Binding]) -> String {
 fn destination_table(destinations: &[DestinationStatus]) -> String {
     let mut table = Table::new(["DESTINATION", "ORIGIN", "VERSION", "URL", "ORDERING", "IN FLIGHT", "WEIGHT"]);
     for destination in destinations {
-        let settings = destination.settings.as_ref();
+        let cell = |key: &str, unset: &str| match &destination.settings {
+            Some(DestinationSettings(values)) => display_or(&values.get(key).and_then(format_value), unset),
+            None => NONE.to_owned(),
+        };
         table.row([
             &destination.name,
             &destination.origin,
             &display_or(&destination.version, NONE),
-            &display_or(&settings.map(|settings| &settings.url), NONE),
-            &display_or(&settings.map(ordering), NONE),
-            &settings
-                // Without a configured limit, the host adapts the number of messages in flight to the destination's
-                // load.
-                .map_or(NONE.to_owned(), |settings| display_or(&settings.in_flight_messages, "adaptive").to_string()),
-            &display_or(&settings.map(|settings| &settings.weight), NONE),
+            &cell("url", NONE),
+            &cell("ordering", "not set"),
+            &cell("in_flight_messages", "adaptive"),
+            &cell("weight", NONE),
         ]);
     }
     let problems: String = destinations.iter().map(format_problems).collect();
@@ -278,69 +280,23 @@ fn format_pending(pending: PendingMessages) -> String {
 }
 
 fn format_destination(destination: &DestinationStatus) -> String {
-    let settings = destination.settings.as_ref();
-    let subscribe = settings.and_then(|settings| join_any(&settings.subscribe, ", "));
-    let permanent_statuses = settings.and_then(|settings| join_any(settings.permanent_statuses.as_ref()?, ", "));
-    let redirect_hosts = settings.and_then(|settings| join_any(&settings.redirect_hosts, ", "));
-    let idempotent = settings.and_then(|settings| join_any(&settings.idempotent, ", "));
-    let trusted_packs = settings.and_then(|settings| join_any(&settings.trusted_packs, ", "));
-    // A SQL destination keeps a *receipt* of each write for this many days, by which a retry skips a write that has
-    // been applied. With 0 days there are none.
-    let writes = settings
-        .and_then(|settings| settings.receipt_days)
-        .map(|days| if days > 0 { "exactly once" } else { "at least once" });
-    let rules = settings.map(|settings| &settings.response_rules).filter(|rules| !rules.is_empty());
-    let headers = settings.map(|settings| &settings.headers).filter(|headers| !headers.is_empty());
-    let rules = rules.map(|rules| plural(rules.len() as u64, "rule"));
-    let headers = headers.map(|headers| json!(headers));
+    let mut settings = destination.settings.as_ref().map(format_settings).unwrap_or_default();
+    let url = settings.remove("url");
+    // A database keeps a receipt of each write, by which a retry skips one that has been applied.
+    let writes = settings.get("receipt_days").map(|days| if days == "0" { "at least once" } else { "exactly once" });
+    let stored = destination.stored_settings.as_ref().map(|keys| json!(keys));
     let pending = destination.pending.map(format_pending);
-    let mut pairs: Vec<(_, Option<&dyn Display>)> = vec![
+    let mut pairs: Vec<(&str, Option<&dyn Display>)> = vec![
         ("destination", Some(&destination.name)),
         ("origin", Some(&destination.origin)),
         ("version", optional(&destination.version)),
+        ("url", optional(&url)),
     ];
-    if let Some(settings) = settings {
-        pairs.extend_from_slice(&[
-            ("url", Some(&settings.url)),
-            ("subscribe", optional(&subscribe)),
-            ("secret", optional(&settings.secret)),
-            ("credential", optional(&settings.credential)),
-            ("allow_shared_credential", optional(&settings.allow_shared_credential)),
-            ("rate_limit", optional(&settings.rate_limit)),
-            ("total_rate_limit", optional(&settings.total_rate_limit)),
-            (
-                "deadline_ms",
-                optional(&settings.deadline_ms).or(Some(&"not set: 15 s, or 5 min for a step's write to an API")),
-            ),
-            ("retry_initial_ms", Some(&settings.retry_initial_ms)),
-            ("retry_max_ms", Some(&settings.retry_max_ms)),
-            ("attempts_max", Some(&settings.attempts_max)),
-            ("pack_retries", Some(&settings.pack_retries)),
-            ("uncertain", Some(uncertain(settings))),
-            ("idempotent", optional(&idempotent)),
-            ("idempotency_key_hours", optional(&settings.idempotency_key_hours)),
-            ("idempotency_header", optional(&settings.idempotency_header)),
-            ("redirect_hosts", optional(&redirect_hosts)),
-            ("http2", optional(&settings.http2)),
-            ("list_brackets", optional(&settings.list_brackets)),
-            ("trusted_packs", optional(&trusted_packs)),
-            ("writes", optional(&writes)),
-            ("receipt_days", optional(&settings.receipt_days)),
-            ("connections", optional(&settings.connections)),
-            ("permanent_statuses", optional(&permanent_statuses)),
-            ("response_rules", optional(&rules)),
-            ("headers", optional(&headers)),
-            ("in_flight_messages", optional(&settings.in_flight_messages)),
-            ("in_flight_initial", optional(&settings.in_flight_initial)),
-            ("in_flight_mib", optional(&settings.in_flight_mib)),
-            ("ordering", Some(ordering(settings))),
-            ("ordering_domains", optional(&settings.ordering_domains)),
-            ("partitions", Some(&settings.partitions)),
-            ("weight", Some(&settings.weight)),
-        ]);
+    for (key, text) in &settings {
+        pairs.push((key.as_str(), Some(text)));
     }
-    let stored = destination.stored_settings.as_ref().map(|keys| json!(keys));
     pairs.extend_from_slice(&[
+        ("writes", optional(&writes)),
         ("stored", optional(&stored)),
         ("pending", optional(&pending)),
         ("created", optional(&destination.created_at)),
@@ -349,12 +305,26 @@ fn format_destination(destination: &DestinationStatus) -> String {
     format_fields(&pairs) + &format_problems(destination)
 }
 
-fn uncertain(settings: &DestinationSettings) -> &dyn Display {
-    optional(&settings.uncertain).unwrap_or(&"not set: holds the writes that are not safe to repeat")
+/// Formats each key that has a value, or whose declaration says what applies without one.
+fn format_settings(DestinationSettings(values): &DestinationSettings) -> BTreeMap<String, String> {
+    let declared = properties(&SCHEMA["properties"]["destinations"]["additionalProperties"]);
+    let unset = declared
+        .filter_map(|(key, schema)| Some((key.to_owned(), format!("not set: {}", schema["x-unset"].as_str()?))));
+    let mut texts = BTreeMap::from_iter(unset);
+    texts.extend(values.iter().filter_map(|(key, value)| Some((sanitize(key), format_value(value)?))));
+    texts
 }
 
-fn ordering(settings: &DestinationSettings) -> &dyn Display {
-    optional(&settings.ordering).unwrap_or(&"not set")
+fn format_value(value: &Value) -> Option<String> {
+    match value {
+        Value::Null => None,
+        Value::String(text) => Some(text.clone()),
+        Value::Array(items) if items.iter().all(Value::is_string) => {
+            join_any(items.iter().filter_map(Value::as_str), ", ")
+        }
+        Value::Array(items) => join_any(items, "\n"),
+        Value::Bool(_) | Value::Number(_) | Value::Object(_) => Some(value.to_string()),
+    }
 }
 
 /// Formats the destination's configuration and secret errors, one per line.

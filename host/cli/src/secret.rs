@@ -96,7 +96,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 
 fn secret_table(secrets: &[StoredSecret]) -> String {
     let mut table = Table::new(["SECRET", "VALUES", "KEY", "CHANGED"]);
-    for StoredSecret { name, values, key_id, changed_at } in secrets {
+    for StoredSecret { name, values, key_id, changed_at, .. } in secrets {
         // The host reports no values if it cannot decrypt them. `key_id` names the key that they are encrypted with.
         let values = if *values == 0 { "unreadable".to_owned() } else { values.to_string() };
         table.row([&name, &values, &display_or(key_id, NONE), &changed_at]);

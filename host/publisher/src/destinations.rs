@@ -16,6 +16,8 @@
 //! - The polling task restarts after a panic. If it is disabled, the host reports not ready, because its destinations
 //!   may be stale.
 
+mod effective;
+mod key_rules;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -38,7 +40,11 @@ use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-pub use self::settings::{InFlightMax, RawDestination, expand_preset, parse_destination, parse_destination_value};
+pub use self::effective::effective_schema;
+pub use self::key_rules::{KeyRule, StoredKeys};
+pub use self::settings::{
+    InFlightMax, RawDestination, SCHEMA, expand_preset, parse_destination, parse_destination_value,
+};
 use crate::{Publisher, check_secret};
 
 /// Upper bound on the delay before a change made on another host is noticed.
@@ -275,11 +281,13 @@ impl DestinationRegistry {
             },
             (None, None) => (DestinationOrigin::Removed, None, None),
         };
+        let own_keys = row.filter(|_| name.is_owned()).and_then(|row| StoredKeys::parse(&row.document));
         DestinationStatus {
             name,
             origin,
             version: row.map(|row| row.version),
-            settings: destination.as_ref().map(Into::into),
+            settings: destination.as_ref().map(effective::settings),
+            operator_keys: own_keys.unwrap_or_default().operator_keys(),
             stored_settings: error.as_ref().and(row).and_then(|row| redact_settings(&row.document)),
             error,
             missing_secrets: destination.iter().flat_map(|destination| self.missing_secrets(destination)).collect(),
@@ -437,8 +445,7 @@ fn secret_finding(destination: &Destination, tenants: &[TenantName], secrets: &S
 
 /// Returns the keys of a stored `document` that may be invalid, without the parts of its URL that may be secret.
 fn redact_settings(document: &str) -> Option<BTreeMap<String, Value>> {
-    let mut keys: BTreeMap<String, Value> = serde_json::from_str(document).ok()?;
-    keys.remove(forebay_tenants::TENANT_KEYS);
+    let mut keys = BTreeMap::from_iter(StoredKeys::parse(document)?.values);
     if let Some(Value::String(text)) = keys.get_mut("url") {
         match url::parse(text) {
             Ok(url) => *text = forebay_api::redact_url(&url),

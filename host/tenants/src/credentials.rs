@@ -424,6 +424,7 @@ impl Credentials {
             name: id.name.clone(),
             tenant: id.tenant.clone(),
             kind: None,
+            by_operator: true,
             state: CredentialState::Unreadable,
             error: None,
             account: None,
@@ -447,6 +448,7 @@ impl Credentials {
         if document.phase.is_some() {
             status.state = CredentialState::Disconnecting;
         }
+        status.by_operator = !document.is_tenant_defined;
         status.kind = Some(<&str>::from(&document.spec).to_owned());
         if id.tenant.is_none() {
             status.app = apps::describe(&document.spec);

@@ -90,6 +90,14 @@ pub enum TenantError {
     /// provider's webhooks, so only one can have it.
     #[error("the account is connected to another tenant, which must disconnect it first")]
     Taken,
+    /// The fields of a form have not connected the tenant.
+    #[error("{error}")]
+    NotConnected {
+        /// The error code that a link reports for the same failure.
+        reason: &'static str,
+        /// What has gone wrong.
+        error: Box<TenantError>,
+    },
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -124,7 +124,7 @@ impl Tenants {
     pub fn secrets(&self, tenant: &TenantName) -> Vec<StoredSecret> {
         let mut entries = self.resources.list_in(SECRET_KIND, tenant);
         entries.retain(|entry| !entry.resource.key.name.contains('.'));
-        entries.iter().map(|entry| self.describe_secret(entry)).collect()
+        entries.iter().map(|entry| self.describe_secret(tenant, entry)).collect()
     }
 
     /// Describes one secret.
@@ -134,7 +134,7 @@ impl Tenants {
     /// [`TenantError::NotFound`] if there is no such secret.
     pub fn secret(&self, tenant: &TenantName, name: &SecretName) -> Result<StoredSecret, TenantError> {
         let key = key(tenant, name);
-        self.resources.get(&key).map(|entry| self.describe_secret(&entry)).ok_or_else(|| not_found(&key))
+        self.resources.get(&key).map(|entry| self.describe_secret(tenant, &entry)).ok_or_else(|| not_found(&key))
     }
 
     /// Creates or replaces a secret. It has several `values` during a rotation, newest first.
@@ -308,11 +308,15 @@ impl Tenants {
         })
     }
 
-    fn describe_secret(&self, entry: &Entry) -> StoredSecret {
+    fn describe_secret(&self, tenant: &TenantName, entry: &Entry) -> StoredSecret {
+        let is_tenants = entry.resource.key.name.parse::<SecretName>().is_ok_and(|name| {
+            self.check_own_secret(tenant, &name).is_ok() && !self.keyring.secrets.has_file(tenant, &name)
+        });
         StoredSecret {
             name: entry.resource.key.name.clone(),
             values: self.open_secret(entry).map_or(0, |opened| opened.secrets.len()),
             key_id: key_id(entry),
+            by_operator: !is_tenants,
             changed_at: entry.resource.changed_at,
         }
     }

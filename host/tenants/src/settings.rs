@@ -38,6 +38,12 @@ impl ResourceCache {
         entry.map(|entry| entry.derived(|entry| Ok(entry.parse::<Document>()?.values))).transpose()
     }
 
+    /// Returns the names of the overrides that an operator has set.
+    pub fn fixed_settings(&self, tenant: &TenantName, pack: &PackName) -> Vec<String> {
+        let entry = self.get(&ResourceKey::new(KIND, Some(tenant), pack.as_str()));
+        Vec::from_iter(entry.and_then(|entry| entry.parse::<Document>().ok()).unwrap_or_default().fixed)
+    }
+
     /// Sets the given overrides, and removes those whose value is `None`.
     ///
     /// # Errors

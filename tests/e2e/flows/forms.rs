@@ -168,6 +168,35 @@ async fn form_takes_only_a_working_key_from_its_own_browser() -> anyhow::Result<
     host.await_state("ready").await
 }
 
+/// A program learns from the error's `reason` why a key was not kept, and the error's code stays what it was.
+#[tokio::test(flavor = "multi_thread")]
+async fn key_that_is_not_kept_has_a_reason() -> anyhow::Result<()> {
+    let host = Host::start("").await?;
+    host.define(host.app()).await?;
+    assert_eq!(host.connect(TENANT, KEY).await?, 200);
+    let refusal = async |tenant: &str, key: &str| -> anyhow::Result<Value> {
+        let body = json!({"fields": {"user": "ada", "key": key}});
+        let response = host.env.try_api("PUT", &format!("connections/crm?tenant={tenant}"), body).await?.json()?;
+        Ok(json!([response["error"]["code"], response["error"]["reason"]]))
+    };
+    assert_eq!(refusal("other", "").await?, json!(["unprocessable", "invalid_field"]));
+    assert_eq!(refusal("other", KEY).await?, json!(["conflict", "account_taken"]));
+    for _ in 0..7 {
+        assert_eq!(refusal("other", "a-wrong-key").await?, json!(["unprocessable", "key_rejected"]));
+    }
+    assert_eq!(refusal("other", KEY).await?, json!(["conflict", "too_many_attempts"]));
+    assert_eq!(refusal("nobody", KEY).await?, json!(["not_found", null]));
+
+    let mut app = host.app();
+    app["account"] = Value::Null;
+    host.env.api("PUT", "credentials/plain?shared=true", app).await?;
+    let (path, body) = (format!("connections/plain?tenant={TENANT}"), json!({"fields": {"user": "ada", "key": KEY}}));
+    host.env.api("PUT", &path, body.clone()).await?;
+    assert_eq!(host.env.try_api("PUT", &path, body).await?.json()?["error"]["reason"], "same_account_needed");
+    Ok(())
+}
+
+// APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_flow_alone_refuses_a_key_and_the_working_one_stays() -> anyhow::Result<()> {
     // If the host retried the `401`, the flow would never come to its decision.

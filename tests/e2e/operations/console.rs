@@ -2,6 +2,8 @@
 
 mod actions;
 mod dead_ends;
+mod forms;
+mod rights;
 mod statuses;
 mod targets;
 
@@ -74,6 +76,9 @@ const FIND_LOW_CONTRAST: &str = r#"
     }
     return violations;
 "#;
+
+/// Script that defines `visit` and `press`.
+const DIALOGS: &str = include_str!("console/dialogs.js");
 
 /// Script that lists the tables that are wider than the page.
 const FIND_OVERFLOW: &str = "return [...document.querySelectorAll('.table-container')] \

@@ -3,6 +3,7 @@
 // A field is `{ name, label, value, hint, placeholder, required }`, and optionally:
 // - `type`: `password`, `number`, `list` for comma-separated strings, `lines` for text with line breaks, or `json`.
 // - `separator`: what splits a `list`. By default, white space does too.
+// - `keywords`: values that a `list` takes instead of items, such as `true`.
 // - `options`: `[value, label]` pairs, which make it a select.
 // - `suggestions`: texts that an input offers.
 // - `rows`: the height of a `lines` or `json` field.
@@ -103,10 +104,13 @@ export function changes(fields, values) {
   return Object.fromEntries(changed.map((field) => [field.name, parse(field, values[field.name])]));
 }
 
-function parse({ type, options, separator = /[\s,]+/ }, text) {
+function parse({ type, options, separator = /[\s,]+/, keywords = [] }, text) {
   if (text === "") return null;
   if (options) return options.find(([option]) => String(option) === text)[0];
-  if (type === "list") return text.split(separator).flatMap((item) => item.trim() || []);
+  if (type === "list") {
+    const items = text.split(separator).flatMap((item) => item.trim() || []);
+    return keywords.find((keyword) => String(keyword) === text.trim()) ?? items;
+  }
   if (type === "json") return parseJson(text);
   return type === "number" ? Number(text) : text;
 }

@@ -1,7 +1,9 @@
-//! Finds the operations that a caller may apply to one run or message, so that a client offers no others.
+//! Finds the operations that a caller may apply to given runs and messages, so that a client offers no others.
 //!
 //! It calls the checks of the operations' own handlers. A row that does not exist looks like one that the caller may
 //! not change, so the answer reveals nothing about other tenants.
+
+use std::collections::BTreeMap;
 
 use forebay_api::RunStatus;
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -10,21 +12,21 @@ use http::Method;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::executions;
+use super::{executions, resolve};
+use crate::audit::parse_row_id;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::scope::{Caller, Role, admits_starter, check_change_rights};
 use crate::tenant_rights::{MessageChange, check_cancel, check_message, check_replay};
 
-const RUN_OPERATIONS: [&str; 6] =
-    ["cancel_run", "resolve_run", "replay_runs", "send_signal", "skip_run", "skip_run.dismiss"];
+const RUN_OPERATIONS: &[&str] =
+    &["cancel_run", "resolve_run", "replay_runs", "send_signal", "skip_run", "skip_run.dismiss"];
+const RUN_BATCHES: &[&str] = &["cancel_runs", "resolve_runs", "replay_runs"];
+const MESSAGE_OPERATIONS: &[&str] = &["cancel_message", "reschedule_message", "redrive_messages", "resolve_message"];
+const MESSAGE_BATCHES: &[&str] = &["cancel_messages", "redrive_messages", "resolve_messages"];
 
-const MESSAGE_OPERATIONS: [(&str, MessageChange); 4] = [
-    ("cancel_message", MessageChange::Cancel),
-    ("reschedule_message", MessageChange::Cancel),
-    ("redrive_messages", MessageChange::Redrive),
-    ("resolve_message", MessageChange::Resolve),
-];
+/// Maximum number of `ids`. Each costs several queries.
+const IDS_MAX: usize = 64;
 
 /// The rows that `whoami` is asked about.
 #[derive(Deserialize, IntoParams)]
@@ -34,6 +36,8 @@ pub(super) struct Subject {
     run: Option<WorkItemId>,
     /// Leave out the operations on a single message that the caller may not apply to this one.
     message: Option<MessageId>,
+    /// Up to 64 IDs of executions and messages, separated by commas, to report on in `refused`.
+    ids: Option<String>,
 }
 
 impl Subject {
@@ -44,27 +48,55 @@ impl Subject {
         caller: &Caller,
         operations: &mut Vec<String>,
     ) -> Result<(), ApiError> {
-        let mut refused = Vec::new();
-        let is_listed = |name: &str| operations.iter().any(|own| own == name);
-        if let Some(id) = self.run {
-            let may_change = may_change(deps, caller, RowId::WorkItem(id)).await?;
-            for name in RUN_OPERATIONS {
-                if is_listed(name) && !(may_change && applies_to_run(deps, caller, id, name).await?) {
-                    refused.push(name);
-                }
-            }
+        let rows =
+            [(self.run.map(RowId::WorkItem), RUN_OPERATIONS), (self.message.map(RowId::Message), MESSAGE_OPERATIONS)];
+        for (row, names) in rows {
+            let Some(row) = row else { continue };
+            let refused = find_refused(deps, caller, row, names, operations).await?;
+            operations.retain(|name| !refused.contains(name));
         }
-        if let Some(id) = self.message {
-            let may_change = may_change(deps, caller, RowId::Message(id)).await?;
-            for (name, change) in MESSAGE_OPERATIONS {
-                if is_listed(name) && !(may_change && passes(check_message(deps, caller, id, change).await)?) {
-                    refused.push(name);
-                }
-            }
-        }
-        operations.retain(|name| !refused.contains(&name.as_str()));
         Ok(())
     }
+
+    /// Returns for each of `ids` the batch operations, among the caller's `operations`, that would refuse it.
+    pub(super) async fn refusals(
+        &self,
+        deps: &AdminDeps,
+        caller: &Caller,
+        operations: &[String],
+    ) -> Result<BTreeMap<String, Vec<String>>, ApiError> {
+        let mut refusals = BTreeMap::new();
+        let ids = Vec::from_iter(self.ids.as_deref().unwrap_or_default().split_terminator(','));
+        let rows = Vec::from_iter(ids.iter().copied().filter_map(parse_row_id));
+        if rows.len() < ids.len() || ids.len() > IDS_MAX {
+            return Err(ApiError::Unprocessable(format!(
+                "`ids` must be up to {IDS_MAX} IDs of executions and messages"
+            )));
+        }
+        for (id, row) in ids.into_iter().zip(rows) {
+            let names = if matches!(row, RowId::Message(_)) { MESSAGE_BATCHES } else { RUN_BATCHES };
+            refusals.insert(id.to_owned(), find_refused(deps, caller, row, names, operations).await?);
+        }
+        Ok(refusals)
+    }
+}
+
+/// Returns those of the caller's `operations` that are among `names`, and that it may not apply to `row`.
+async fn find_refused(
+    deps: &AdminDeps,
+    caller: &Caller,
+    row: RowId,
+    names: &[&str],
+    operations: &[String],
+) -> Result<Vec<String>, ApiError> {
+    let may_change = may_change(deps, caller, row).await?;
+    let mut refused = Vec::new();
+    for name in operations {
+        if names.contains(&name.as_str()) && !(may_change && applies_to(deps, caller, row, name).await?) {
+            refused.push(name.clone());
+        }
+    }
+    Ok(refused)
 }
 
 async fn may_change(deps: &AdminDeps, caller: &Caller, row: RowId) -> Result<bool, ApiError> {
@@ -75,12 +107,29 @@ async fn may_change(deps: &AdminDeps, caller: &Caller, row: RowId) -> Result<boo
     Ok(check_change_rights(deps, caller, &[row]).await?.iter().all(Result::is_ok))
 }
 
-/// `name` is one of [`RUN_OPERATIONS`].
+async fn applies_to(deps: &AdminDeps, caller: &Caller, row: RowId, name: &str) -> Result<bool, ApiError> {
+    let change = match name {
+        "redrive_messages" => MessageChange::Redrive,
+        "resolve_message" | "resolve_messages" => MessageChange::Resolve,
+        _ => MessageChange::Cancel,
+    };
+    match row {
+        RowId::WorkItem(id) => applies_to_run(deps, caller, id, name).await,
+        RowId::Message(id) => passes(check_message(deps, caller, id, change).await),
+        RowId::Event(_) => Ok(false),
+    }
+}
+
+async fn may_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<bool, ApiError> {
+    let has_role = caller.has_role(Role::Operate) || admits_starter(deps, id, &Method::POST).await?;
+    Ok(has_role && passes(check_cancel(deps, caller, id).await)?)
+}
+
 async fn applies_to_run(deps: &AdminDeps, caller: &Caller, id: WorkItemId, name: &str) -> Result<bool, ApiError> {
     match name {
-        "cancel_run" | "resolve_run" => {
-            let has_role = caller.has_role(Role::Operate) || admits_starter(deps, id, &Method::POST).await?;
-            Ok(has_role && passes(check_cancel(deps, caller, id).await)?)
+        "cancel_run" | "cancel_runs" => may_cancel(deps, caller, id).await,
+        "resolve_run" | "resolve_runs" => {
+            Ok(may_cancel(deps, caller, id).await? && passes(resolve::check_held_steps(deps, caller, id).await)?)
         }
         "replay_runs" => passes(check_replay(deps, caller, id).await),
         "send_signal" if caller.is_operator() => Ok(true),

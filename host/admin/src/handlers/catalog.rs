@@ -47,9 +47,11 @@ async fn whoami(
             allowed.push(format!("{}.{}", operation.id, option.name));
         }
     }
+    let refused = subject.refusals(&deps, &caller, &allowed).await?;
     subject.narrow(&deps, &caller, &mut allowed).await?;
     Ok(Json(api::Identity {
         operations: allowed,
+        refused,
         roles: caller.roles,
         tenant: caller.tenant,
         expires_at: caller.expires_at,

@@ -47,9 +47,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .audit_values(&["connection"])
             .summary("Connects a tenant with the fields of an app's form")
             .description(
-                "A key that the provider rejects gets a `422`, and changes nothing. The status is `connecting` if the \
-                 connect flows take more than five seconds. Without `fields`, this imports a grant, and runs no flow. \
-                 An account that is connected under another name renews that connection, which the response then is.",
+                "A key that the provider rejects gets a `422`, and changes nothing. The error's `reason` says why a key \
+                 was not kept. The status is `connecting` if the connect flows take more than five seconds. Without \
+                 `fields`, this imports a grant, and runs no flow. An account that is connected under another name \
+                 renews that connection, which the response then is.",
             )
             .errors(&[codes::CONFLICT]),
         delete("/api/v1/connections/{app}", "remove_connection", remove)

@@ -20,7 +20,7 @@ use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_publisher::Publisher;
-use forebay_publisher::destinations::{DestinationRegistry, RawDestination};
+use forebay_publisher::destinations::{DestinationRegistry, KeyRule, SCHEMA, StoredKeys};
 use forebay_store::{
     DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, ResourceOp, ResourceOutcome,
 };
@@ -39,25 +39,9 @@ use crate::tenant_rights;
 
 type Document = Map<String, Value>;
 
-static SCHEMA: LazyLock<Value> = LazyLock::new(forebay_toml_schema::schema::generate::<RawDestination>);
+static AUDITED_KEYS: LazyLock<Vec<&str>> =
+    LazyLock::new(|| KeyRule::Audited.keys().chain(["version", "reorder"]).collect());
 
-const AUDITED_KEYS: &[&str] = &[
-    "preset",
-    "subscribe",
-    "allow_shared_credential",
-    "rate_limit",
-    "ordering",
-    "uncertain",
-    "idempotent",
-    "idempotency_key_hours",
-    "pack_retries",
-    "redirect_hosts",
-    "http2",
-    "trusted_packs",
-    "receipt_days",
-    "version",
-    "reorder",
-];
 const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, codes::VERSION_CONFLICT];
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -71,14 +55,14 @@ pub(super) fn operations() -> Vec<Operation> {
             .description("A tenant's own destination is named `TENANT.NAME`."),
         put("/api/v1/destinations/{name}", "put_destination", replace)
             .requires(Role::Admin, Scope::Destination)
-            .audit_values(AUDITED_KEYS)
+            .audit_values(AUDITED_KEYS.as_slice())
             .summary("Creates or replaces a destination on all hosts that share the database")
             .description("Omitted keys are reset to their defaults.")
             .errors(CHANGE_ERRORS)
             .errors(&[codes::TOO_MANY_DESTINATIONS]),
         patch("/api/v1/destinations/{name}", "patch_destination", modify)
             .requires(Role::Admin, Scope::Destination)
-            .audit_values(AUDITED_KEYS)
+            .audit_values(AUDITED_KEYS.as_slice())
             .summary("Updates a destination on all hosts that share the database")
             .description("Omitted keys are unchanged. A null value resets a key to its default.")
             .errors(CHANGE_ERRORS)
@@ -201,19 +185,20 @@ async fn set(
     registry.tenants().resources().sync().await?;
     let row = find_row(deps, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
-    let (current, tenant_keys) = live_row.map(|row| parse_row(caller, row)).transpose()?.unwrap_or_default();
+    let stored = live_row.map(|row| parse_row(caller, row)).transpose()?.unwrap_or_default();
+    let current = &stored.values;
     let mut document = update(current.clone());
     document.remove(TENANT_KEYS);
-    restore_shown(&current, &mut document);
+    restore_shown(current, &mut document);
     // A preset is a named set of defaults for one provider's API. It fills in the keys that the document lacks.
     let preset = ApiPreset::expand_destination(name.as_str(), &mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
-    tenant_rights::check_destination_keys(caller, &current, &tenant_keys, &document)?;
+    tenant_rights::check_destination_keys(caller, &stored, &document)?;
     if let Some(tenant) = &caller.tenant {
-        check_new_references(registry.tenants(), tenant, &current, &document)?;
+        check_new_references(registry.tenants(), tenant, current, &document)?;
     }
-    let kept = preset.and_then(|preset| describe_kept(preset, &current, &document));
-    record_tenant_keys(caller, &current, &tenant_keys, &mut document);
+    let kept = preset.and_then(|preset| describe_kept(preset, current, &document));
+    record_tenant_keys(caller, &stored, &mut document);
     let mut document = Value::Object(document);
     convert_whole_floats(&mut document);
     let document = document.to_string();
@@ -274,26 +259,24 @@ fn restore_shown(old: &Document, new: &mut Document) {
     }
 }
 
-/// Returns the settings in a row, and the keys of those that a tenant's token has set.
+/// Returns the settings in a row.
 ///
-/// A damaged row is empty for an operator. A tenant is refused, because it could shed an operator's limits.
-fn parse_row(caller: &Caller, row: &DestinationRow) -> Result<(Document, Vec<String>), ApiError> {
-    let document = serde_json::from_str::<Document>(&row.document);
-    if document.is_err() {
+/// A damaged row is empty for an operator. A tenant is refused, because it could shed an operator's limits (ACC-19).
+fn parse_row(caller: &Caller, row: &DestinationRow) -> Result<StoredKeys, ApiError> {
+    let stored = StoredKeys::parse(&row.document);
+    if stored.is_none() {
         caller.require_host("change or remove a destination whose stored settings are damaged")?;
     }
-    let mut document = document.unwrap_or_default();
-    let tenant_keys = document.remove(TENANT_KEYS).and_then(|keys| serde_json::from_value(keys).ok());
-    Ok((document, tenant_keys.unwrap_or_default()))
+    Ok(stored.unwrap_or_default())
 }
 
 /// Records in `new`, under [`TENANT_KEYS`], which of its keys the tenant has set. A key belongs to whoever has last
 /// changed its value.
-fn record_tenant_keys(caller: &Caller, old: &Document, old_tenant_keys: &[String], new: &mut Document) {
+fn record_tenant_keys(caller: &Caller, old: &StoredKeys, new: &mut Document) {
     let mut tenant_keys = Vec::new();
     for (key, value) in &*new {
         let is_tenants =
-            if old.get(key) == Some(value) { old_tenant_keys.contains(key) } else { caller.tenant.is_some() };
+            if old.values.get(key) == Some(value) { old.tenant_keys.contains(key) } else { caller.tenant.is_some() };
         if is_tenants {
             tenant_keys.push(Value::String(key.clone()));
         }
@@ -365,8 +348,7 @@ async fn remove(
     // An operator may have paused or closed the destination, which sets its *gate*, or may have set limits on it. A
     // tenant must not shed those by removing the destination and creating it again.
     tenant_rights::check_gates(&deps, &caller, &name).await?;
-    let (keys, tenant_keys) = parse_row(&caller, &row)?;
-    tenant_rights::check_destination_keys(&caller, &keys, &tenant_keys, &Document::new())?;
+    tenant_rights::check_destination_keys(&caller, &parse_row(&caller, &row)?, &Document::new())?;
     let pending = deps.store.destinations().count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.has_more);

@@ -169,6 +169,16 @@ async fn resolve_steps(
     if is_resolved { Ok(()) } else { Err(not_held()) }
 }
 
+/// Fails if the run `id` holds a step at a destination about which the caller may not decide.
+pub(super) async fn check_held_steps(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<(), ApiError> {
+    if caller.tenant.is_none() {
+        return Ok(());
+    }
+    let run = deps.store.queries().run(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?.listed;
+    let held = deps.store.queries().held_steps(&run, RUN_STEPS_MAX).await?;
+    held.iter().try_for_each(|held| check_account(deps, caller, &held.destination))
+}
+
 /// Allows a tenant's token to decide only about the tenant's own destinations, and about those that it calls with its
 /// own connection. At any other, it could repeat or pretend an effect in the operator's account.
 fn check_account(deps: &AdminDeps, caller: &Caller, name: &DestinationName) -> Result<(), ApiError> {

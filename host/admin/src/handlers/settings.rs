@@ -65,7 +65,7 @@ async fn modify(
 fn find(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<api::PackSettings, ApiError> {
     let defaults = find_defaults(services, pack, tenant)?;
     let overrides = services.resources().settings(tenant, pack)?.as_deref().cloned().unwrap_or_default();
-    Ok(api::PackSettings { defaults, overrides })
+    Ok(api::PackSettings { defaults, overrides, operator_keys: services.resources().fixed_settings(tenant, pack) })
 }
 
 fn find_defaults(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<Settings, ApiError> {

@@ -32,11 +32,15 @@ impl Schemas {
         }
         let mut schemas = Self(derived.0.clone());
         for (name, schema) in &derived.0 {
-            let mut schema = derived.flatten_union(schema);
-            schemas.rewrite(name, &mut schema);
-            schemas.0.insert(name.clone(), schema);
+            schemas.define(name, derived.flatten_union(schema));
         }
         schemas
+    }
+
+    /// Adds or replaces the schema called `name`.
+    pub(super) fn define(&mut self, name: &str, mut schema: Value) {
+        self.rewrite(name, &mut schema);
+        self.0.insert(name.to_owned(), schema);
     }
 
     /// Returns the `content` object of a body. If its schema has neither a name nor a title, it is named `name`.

@@ -60,7 +60,7 @@ pub(super) async fn run(
 
 fn schedule_table(schedules: &[TenantSchedule]) -> String {
     let mut table = Table::new(["SCHEDULE", "APP", "STATE", "CADENCE", "FROM", "NEXT"]);
-    for TenantSchedule { name, app, connection, state, cadence, every_seconds, next_at } in schedules {
+    for TenantSchedule { name, app, connection, state, cadence, every_seconds, next_at, .. } in schedules {
         // A connection's ID begins with its app.
         let app = connection.as_ref().map_or_else(|| display_or(app, NONE), ToString::to_string);
         let source = if every_seconds.is_some() { "tenant" } else { "manifest" };

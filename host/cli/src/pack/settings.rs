@@ -50,7 +50,7 @@ pub(super) async fn run(Arguments { pack, tenant, set, unset, host }: Arguments)
     } else {
         client.patch(&path, &SettingsUpdate { overrides }).await?
     };
-    response.print(&host, |PackSettings { defaults, overrides }| {
+    response.print(&host, |PackSettings { defaults, overrides, .. }| {
         let mut table = Table::new(["SETTING", "VALUE", "FROM"]);
         // The overrides come last, so they replace the defaults with the same keys.
         for (key, value) in BTreeMap::from_iter(defaults.iter().chain(&overrides)) {

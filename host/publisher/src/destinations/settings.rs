@@ -2,6 +2,14 @@
 //!
 //! The same rules apply to `[destinations.NAME]` tables and to destinations set through the admin API.
 //!
+//! Each key is declared once, as a field of [`RawDestination`]. The configuration reference, the API's schemas, its
+//! access checks and audit entries, the CLI's output and the console's form are derived from that field's type, its doc
+//! comment and these keywords:
+//!
+//! - `x-rules`: the key's [`KeyRule`]s.
+//! - `x-unset`: what the CLI and the console show for a key whose default is not a value.
+//! - `example`: the form's placeholder. The form's test needs one if the type does not yield valid values.
+//!
 //! A destination is either shared by all tenants, or owned by one, which may set it up itself and so gets stricter
 //! limits.
 
@@ -32,9 +40,12 @@ use forebay_toml_schema::{Report, schema, section, validate};
 use http::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-static SCHEMA: LazyLock<Value> = LazyLock::new(schema::generate::<RawDestination>);
+use super::key_rules::KeyRule::{self, Audited, Http, Limit, Owned, Shared, Sql, Tenant};
+
+/// The JSON Schema of a destination's keys.
+pub static SCHEMA: LazyLock<Value> = LazyLock::new(schema::generate::<RawDestination>);
 
 /// Maximum length of the name and of the value of one of a destination's `headers`.
 const HEADER_BYTES_MAX: usize = 256;
@@ -50,121 +61,139 @@ pub struct InFlightMax {
 
 section! {
     /// A destination that packs emit to as `NAME`. `forebay destination set` accepts the same keys at runtime.
+    #[derive(Serialize)]
     pub struct RawDestination {
         /// Name of an API preset, which supplies defaults for the other keys.
-        #[schemars(extend("enum" = ApiPreset::names()))]
+        #[schemars(extend("enum" = ApiPreset::names(), "x-rules" = [Tenant, Audited]))]
         preset: Option<String> = None,
         /// The `http` or `https` URL to post messages to, or the `postgres` or `mysql` URL of a database. Must not
         /// contain credentials. Required, unless the preset has one.
-        #[schemars(length(min = 1), example = &"https://crm.example/hooks")]
+        #[schemars(length(min = 1), example = &"https://crm.example/hooks", extend("x-rules" = [Tenant]))]
         url: Option<String> = None,
         /// Name of the secret used to sign messages (Standard Webhooks). If unset, messages are unsigned.
-        #[schemars(length(min = 1))]
+        #[schemars(length(min = 1), example = &"crm-signing", extend("x-rules" = [Tenant, Http]))]
         secret: Option<String> = None,
         /// Message types to receive, such as `["invoice.paid", "user.*"]`. Only for a tenant's own destination.
-        #[schemars(length(max = 256))]
+        #[schemars(length(max = 256), example = ["invoice.paid", "user.*"])]
+        #[schemars(extend("x-rules" = [Tenant, Audited, Owned]))]
         subscribe: Vec<String> = Vec::new(),
         /// Name of the credential to send, as stored by `forebay credential set`. Each tenant uses its own, and its
         /// requests wait until it has one. A database always uses the shared one, whose type must be `basic`.
+        #[schemars(example = &"crm", extend("x-rules" = [Tenant]))]
         credential: Option<String> = None,
         /// Whether a tenant without its own credential uses the shared credential of the same name.
+        #[schemars(extend("x-rules" = [Audited, Shared]))]
         allow_shared_credential: bool = false,
         /// Request rate of each tenant, or of each of its connections, across all hosts, such as `100/10s` or
         /// `5000/h burst 50`. Messages, steps and batch reads all count. If unset, there is no limit.
+        #[schemars(example = &"100/10s", extend("x-rules" = [Tenant, Limit, Audited]))]
         rate_limit: Option<String> = None,
         /// Like `rate_limit`, but for all tenants together.
+        #[schemars(example = &"5000/h burst 50", extend("x-rules" = [Shared]))]
         total_rate_limit: Option<String> = None,
         /// Deadline for one attempt, covering DNS lookup, connect, TLS handshake, request and response. By default it
         /// is 15 seconds, but five minutes for a step that writes to an API.
         #[schemars(range(min = 100, max = 900_000))]
+        #[schemars(extend("x-rules" = [Tenant], "x-unset" = "15 s, or 5 min for a step's write to an API"))]
         deadline_ms: Option<u64> = None,
         /// Maximum backoff after the first failed attempt. Doubles with each further failure, but beyond eight seconds
         /// only up to a tenth of the time for which the message has been failing.
         #[serde(rename = "retry_initial_ms", with = "Millis")]
-        #[schemars(range(min = 1, max = 86_400_000))]
+        #[schemars(range(min = 1, max = 86_400_000), extend("x-rules" = [Tenant]))]
         retry_initial: Duration = DEFAULT_DELIVERY_POLICY.retry.initial,
         /// Cap on the retry backoff.
         #[serde(rename = "retry_max_ms", with = "Millis")]
-        #[schemars(range(min = 1, max = 86_400_000))]
+        #[schemars(range(min = 1, max = 86_400_000), extend("x-rules" = [Tenant]))]
         retry_max: Duration = DEFAULT_DELIVERY_POLICY.retry.max,
         /// Number of failed attempts after which a message is `failed`. If unset, as many as are needed to keep
         /// retrying for at least 72 hours. Throttled attempts do not count.
-        #[schemars(range(min = 1, max = 1_000_000_000))]
+        #[schemars(range(min = 1, max = 1_000_000_000), extend("x-rules" = [Tenant]))]
         attempts_max: Option<u32> = None,
         /// Policy for attempts with an unknown outcome: `retry` with the same idempotency key, `hold` the message for
         /// an operator, or `end` it as `failed`. By default, a step's write is held unless it is safe to repeat, and
         /// everything else is retried.
+        #[schemars(extend("x-rules" = [Tenant, Audited], "x-unset" = "holds the writes that are not safe to repeat"))]
         uncertain: Option<UncertainPolicy> = None,
         /// The writes that are safe to repeat after an unknown outcome: `true` for all, or patterns such as
         /// `["/search", "PATCH /issues/*"]`. `PUT` and `DELETE` always are.
+        #[schemars(example = ["/search", "PATCH /issues/*"], extend("x-rules" = [Tenant, Audited, Http]))]
         idempotent: IdempotentRequests = IdempotentRequests::default(),
         /// Hours for which the API remembers an idempotency key, and for which a write is therefore safe to repeat. Set
         /// it only if the API honours such keys.
-        #[schemars(range(min = 1, max = 8_760))]
+        #[schemars(range(min = 1, max = 8_760), extend("x-rules" = [Tenant, Audited, Http]))]
         idempotency_key_hours: Option<u16> = None,
         /// HTTP statuses that fail a message at once, such as `["400", "422"]`. Accepts 300 to 599. All other
         /// failures are retried.
+        #[schemars(example = ["400", "422"], extend("x-rules" = [Tenant, Http]))]
         permanent_statuses: Vec<String> = Vec::new(),
         /// Whether a pack may end the retries of its steps early, with `attempts`, `retry_time_ms` and `allow`. If not,
         /// only this destination's settings count.
+        #[schemars(extend("x-rules" = [Tenant, Audited]))]
         pack_retries: bool = true,
         /// Rules that recognize an expired token, a rate limit or a failure in a response whose status does not show
         /// it, such as `[{ statuses = [200], pointer = "/error", equals = ["expired"], means = "unauthorized" }]`. The
         /// first one that matches decides.
-        #[schemars(length(max = 16))]
+        #[schemars(length(max = 16), example = json!([{"statuses": [403], "means": "throttled"}]))]
+        #[schemars(extend("x-rules" = [Tenant, Http]))]
         response_rules: Vec<ResponseRule> = Vec::new(),
         /// Headers to add to the requests that do not set them, such as `{ api-version = "3" }`. They are not secret.
-        #[schemars(extend("maxProperties" = 16))]
+        #[schemars(example = json!({"api-version": "3"}), extend("maxProperties" = 16, "x-rules" = [Tenant, Http]))]
         headers: BTreeMap<String, String> = BTreeMap::new(),
         /// Header that carries the idempotency key of a step, unless the flow sets that header itself.
+        #[schemars(example = &"x-idempotency-key", extend("x-rules" = [Tenant, Http]))]
         idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
         /// The API's other hosts, such as `["*.api.example"]`. A redirect to one of them keeps the credential, if it
         /// has the scheme and port of the base URL.
-        #[schemars(length(max = 16))]
+        #[schemars(length(max = 16), example = ["*.api.example"], extend("x-rules" = [Tenant, Audited, Http]))]
         redirect_hosts: Vec<String> = Vec::new(),
         /// Whether to offer HTTP/2 over TLS, for a server that needs it. A connection still carries one request at a
         /// time. Not for a tenant's own destination.
+        #[schemars(extend("x-rules" = [Audited, Shared, Http]))]
         http2: bool = false,
         /// Whether a list in the `form` or `query` of a TypeScript flow is sent as `a[]=1&a[]=2` instead of `a=1&a=2`.
+        #[schemars(extend("x-rules" = [Tenant, Http]))]
         list_brackets: bool = false,
         /// For a database: the packs that may run any statement with its login, such as `["issue-sync"]`. The statements
         /// of other packs need an admin's approval.
-        #[schemars(length(max = 64))]
+        #[schemars(length(max = 64), example = ["issue-sync"], extend("x-rules" = [Audited, Sql]))]
         trusted_packs: Vec<String> = Vec::new(),
         /// For a database: days for which it keeps the receipts that make writes apply exactly once. With 0, it keeps
         /// none, and writes are at-least-once.
-        #[schemars(range(min = 0, max = 3_650))]
+        #[schemars(range(min = 0, max = 3_650), extend("x-rules" = [Audited, Sql]))]
         receipt_days: u16 = 30,
         /// For a database: maximum number of connections from each host.
-        #[schemars(range(min = 1, max = 64))]
+        #[schemars(range(min = 1, max = 64), extend("x-rules" = [Sql]))]
         connections: u16 = 16,
         /// Exact limit on each tenant's unordered messages and steps in flight. Unless `ordering` is set, it also
         /// applies, separately, to the messages with an ordering key. Must not exceed half of `publish.in_flight_max`.
         /// By default the limit follows the destination: it grows up to 1,024 while that raises throughput, and shrinks
         /// when requests are refused or come near their timeout.
-        #[schemars(range(min = 1, max = 32_768))]
+        #[schemars(range(min = 1, max = 32_768), example = 8)]
+        #[schemars(extend("x-rules" = [Tenant, Limit], "x-unset" = "follows the destination"))]
         in_flight_messages: Option<u32> = None,
         /// The value at which a limit that follows the destination starts. Raise it for a slow API that takes many
         /// requests at once. It is capped at half of `publish.in_flight_max`, and ignored with `in_flight_messages`.
-        #[schemars(range(min = 4, max = 1_024))]
+        #[schemars(range(min = 4, max = 1_024), example = 256, extend("x-rules" = [Tenant, Limit]))]
         in_flight_initial: u32 = DEFAULT_DELIVERY_POLICY.limits.messages,
         /// Exact limit on the bodies and headers in flight in each lane, in MiB. Must not exceed an eighth of
         /// `memory.buffers_mib`. A message larger than the limit is sent alone. By default a lane has 16 MiB on each
         /// host.
-        #[schemars(range(min = 1, max = 65_536))]
+        #[schemars(range(min = 1, max = 65_536), example = 4)]
+        #[schemars(extend("x-rules" = [Tenant, Limit], "x-unset" = "16 MiB on each host"))]
         in_flight_mib: Option<u32> = None,
         /// Ordering mode for messages with the same ordering key. By default they are sent in order, and all keys share
         /// one in-flight limit. `exact` gives each key a lane outside that limit, `hashed` spreads keys over
         /// `ordering_domains` lanes, and `none` does not preserve order. A retrying or uncertain message blocks those
         /// behind it. A change to or from `hashed` or `none` rebuilds every shard index.
+        #[schemars(extend("x-rules" = [Audited, Shared], "x-unset" = "each key in order"))]
         ordering: Option<RawOrdering> = None,
         /// Number of lanes per tenant when `ordering` is `hashed`.
-        #[schemars(range(min = 1, max = 4_096))]
+        #[schemars(range(min = 1, max = 4_096), extend("x-rules" = [Shared]))]
         ordering_domains: u16 = 64,
         /// Number of shards that each tenant's messages are spread over, so that several hosts can send them. Each
         /// partition has its own in-flight limits and circuit. Messages that are kept in order stay on one shard.
         /// Cannot be combined with `in_flight_messages` or `in_flight_mib`.
-        #[schemars(range(min = 1, max = 64))]
+        #[schemars(range(min = 1, max = 64), extend("x-rules" = [Shared]))]
         partitions: u16 = 1,
         /// Scheduling weight relative to other destinations.
         #[schemars(range(min = 1, max = 1_000))]
@@ -198,18 +227,26 @@ impl RawDestination {
     ) -> Option<Destination> {
         let path = |key: &str| format!("destinations.{name}.{key}");
         let is_owned = parsed_name.as_ref().is_some_and(DestinationName::is_owned);
-        if !is_owned && !self.subscribe.is_empty() {
-            report.reject(&path("subscribe"), "needs a tenant's own destination, which is named TENANT.NAME");
+        let is_sql = self.url.as_deref().and_then(Family::of_url).is_some();
+        for (rule, is_met, reason) in [
+            (Owned, is_owned, "needs a tenant's own destination, which is named TENANT.NAME"),
+            (Shared, !is_owned, "cannot be set for a tenant's own destination"),
+            (Http, !is_sql, "needs an `http` or `https` URL: remove it"),
+            (Sql, is_sql, "needs a `postgres` or `mysql` URL: remove it"),
+        ] {
+            if !is_met {
+                self.changed_keys(rule).for_each(|key| report.reject(&path(key), reason));
+            }
         }
         let subscribe =
             self.subscribe.iter().filter_map(|text| parse_key(Some(text), &path("subscribe"), report)).collect();
-        let target = match self.url.as_deref().and_then(Family::of_url) {
-            Some(_) if is_owned => {
+        let target = match (is_sql, is_owned) {
+            (true, true) => {
                 report.reject(&path("url"), "must be http or https for a tenant's own destination");
                 None
             }
-            Some(_) => self.sql_target(name, report).map(Target::Sql),
-            None => self.http_target(name, report).map(Target::Http),
+            (true, false) => self.sql_target(name, report).map(Target::Sql),
+            (false, _) => self.http_target(name, report).map(Target::Http),
         };
         if self.partitions > 1 && (self.in_flight_messages.is_some() || self.in_flight_mib.is_some()) {
             report.reject(
@@ -264,15 +301,14 @@ impl RawDestination {
         })
     }
 
+    /// Returns the keys with `rule` that do not have their default.
+    fn changed_keys(&self, rule: KeyRule) -> impl Iterator<Item = &'static str> {
+        let values = json!(self);
+        rule.keys().filter(move |key| values[*key] != SCHEMA["properties"][*key]["default"])
+    }
+
     fn http_target(&self, name: &str, report: &mut Report) -> Option<HttpTarget> {
         let path = |key: &str| format!("destinations.{name}.{key}");
-        let defaults = Self::default();
-        let sql_keys = [
-            ("trusted_packs", !self.trusted_packs.is_empty()),
-            ("receipt_days", self.receipt_days != defaults.receipt_days),
-            ("connections", self.connections != defaults.connections),
-        ];
-        reject_keys(&sql_keys, name, "a `postgres` or `mysql` URL", report);
         // `expand_preset` has already reported a missing URL.
         let url = self.url.as_deref().map(parse_url).transpose();
         let url = url.map_err(|reason| report.reject(&path("url"), reason));
@@ -318,19 +354,6 @@ impl RawDestination {
     }
 
     fn sql_target(&self, name: &str, report: &mut Report) -> Option<SqlTarget> {
-        let http_keys = [
-            ("secret", self.secret.is_some()),
-            ("permanent_statuses", !self.permanent_statuses.is_empty()),
-            ("response_rules", !self.response_rules.is_empty()),
-            ("headers", !self.headers.is_empty()),
-            ("idempotency_header", self.idempotency_header != DEFAULT_IDEMPOTENCY_HEADER),
-            ("idempotent", self.idempotent != IdempotentRequests::default()),
-            ("idempotency_key_hours", self.idempotency_key_hours.is_some()),
-            ("redirect_hosts", !self.redirect_hosts.is_empty()),
-            ("http2", self.http2),
-            ("list_brackets", self.list_brackets),
-        ];
-        reject_keys(&http_keys, name, "an `http` or `https` URL", report);
         let url = self.url.clone()?;
         if let Err(error) = ServerAddress::parse(&url, None) {
             report.reject(&format!("destinations.{name}.url"), format_args!("is invalid: {error}"));
@@ -360,13 +383,6 @@ impl RawDestination {
             }
         }
         headers
-    }
-}
-
-/// Reports those `keys` of the other adapter that are set.
-fn reject_keys(keys: &[(&str, bool)], name: &str, requirement: &str, report: &mut Report) {
-    for (key, _) in keys.iter().filter(|(_, is_set)| *is_set) {
-        report.reject(&format!("destinations.{name}.{key}"), format_args!("needs {requirement}: remove it"));
     }
 }
 
@@ -432,13 +448,8 @@ fn lane_limits(messages: Option<u32>, initial: u32, bytes: u64, host: InFlightMa
     LaneLimits { messages: initial.min(max), adaptive_max: Some(max), bytes }
 }
 
-/// Rejects the settings with which a tenant could affect others, and fits the defaults to the host's limits.
+/// Rejects the values with which a tenant could affect others (TEN-3), and fits the defaults to the host's limits.
 fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlightMax, report: &mut Report) {
-    for key in ["allow_shared_credential", "total_rate_limit", "ordering", "ordering_domains", "partitions", "http2"] {
-        if !document[key].is_null() {
-            report.reject(&format!("destinations.{name}.{key}"), "cannot be set for a tenant's own destination");
-        }
-    }
     // Very short retry delays would let a failing receiver keep the host busy with attempts.
     let retry_min = DEFAULT_DELIVERY_POLICY.retry.initial.as_millis();
     for key in ["retry_initial_ms", "retry_max_ms"] {

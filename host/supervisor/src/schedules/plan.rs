@@ -133,15 +133,17 @@ impl SchedulePlanner {
         let times = plans.map(|plan| (plan.state, plan.next_due(now).filter(|_| plan.state == ScheduleState::Active)));
         let first = times.min_by_key(|&(state, at)| (state == ScheduleState::NotConnected, at.is_none(), at));
         let (state, next_at) = first.unwrap_or((ScheduleState::NotConnected, None));
-        let every_seconds = self.resources.schedule_override(id, connection.as_ref()).every_seconds;
-        let period = every_seconds.map(|seconds| Cadence::Every(Duration::from_secs(seconds.into())));
+        let own = self.resources.schedule_override(id, connection.as_ref());
+        let fixed = [own.is_paused_by_operator.then_some("paused"), own.is_period_fixed.then_some("every_seconds")];
+        let period = own.every_seconds.map(|seconds| Cadence::Every(Duration::from_secs(seconds.into())));
         TenantSchedule {
             name: id.name.clone(),
             app: declared.app.clone(),
             connection,
             state,
             cadence: period.as_ref().unwrap_or(&declared.cadence).to_string(),
-            every_seconds,
+            every_seconds: own.every_seconds,
+            operator_keys: fixed.into_iter().flatten().map(str::to_owned).collect(),
             next_at,
         }
     }

@@ -85,7 +85,7 @@ impl Credentials {
     ///
     /// # Errors
     ///
-    /// As for [`Self::submit`].
+    /// As for [`Self::submit`], or [`TenantError::NotConnected`] if the fields of a form are not kept.
     pub async fn set_connection(
         &self,
         id: &CredentialId,

@@ -41,7 +41,7 @@ pub(super) async fn confirm(browser: &Browser) -> anyhow::Result<String> {
 }
 
 /// Returns all values of a boolean or an enum, and none for a schema of another type.
-fn choices(schema: &Value) -> Vec<Value> {
+pub(super) fn choices(schema: &Value) -> Vec<Value> {
     if schema["type"] == "boolean" {
         return vec![json!(true), json!(false)];
     }

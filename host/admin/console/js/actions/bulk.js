@@ -3,18 +3,22 @@
 // An action applies to the selected rows, or to all matches of a search. When its dialog opens, it collects the IDs and
 // shows their number. On confirmation it sends exactly those, in batches and in the order in which they were queued.
 //
+// A token other than an operator's may act on only some rows. The host says which, and the others are left out.
+//
 // A run consists of one or more *executions*, and *replaying* it starts a new one. Runs about the same object (their
 // *source*) execute one after another, as do ordered messages. Sorting by `position` keeps that order.
 
 import { get, post } from "../api.js";
 import { plural } from "../format.js";
-import { ownTenant } from "../session.js";
+import { selection } from "../lists.js";
+import { can, isOperator, ownTenant } from "../session.js";
 import { ACTIVE_STATUSES, ENDED_STATUSES } from "../states.js";
 import { actionButton, shellQuote } from "./common.js";
 import { OUTCOME_FIELD } from "./messages.js";
 
 const SEARCH_PAGE_ROWS = 1_000;
 const BATCH_IDS_MAX = 256;
+const WHOAMI_IDS_MAX = 64;
 /** Larger selections need the CLI. */
 const TARGETS_MAX = 200_000;
 
@@ -101,10 +105,58 @@ export const CANCEL = {
 };
 
 /**
+ * Returns the batch operations that would refuse each of `ids`.
+ * @type {(get: Get, ids: string[]) => Promise<Options>}
+ */
+async function fetchRefusals(get, ids) {
+  const refusals = {};
+  for (let offset = 0; offset < ids.length && !isOperator(); offset += WHOAMI_IDS_MAX) {
+    const { refused } = await get("/api/v1/whoami", { ids: ids.slice(offset, offset + WHOAMI_IDS_MAX).join() });
+    Object.assign(refusals, refused);
+  }
+  return refusals;
+}
+
+/** The refusals of the rows on the page. A refresh asks only about the rows that are new or have changed their state. */
+let knownRefusals = {};
+
+/**
+ * Returns the `buttons` that act on all matches of a list, and the selection of its rows unless no action applies.
+ * @param {Get} get
+ * @param {Action[]} actions
+ * @param {(Schema<"ListedRun"> | Schema<"MessageSummary">)[]} rows
+ */
+export async function listActions(get, actions, rows, filter) {
+  const granted = actions.filter(({ operation }) => can(operation));
+  const candidates = rows.filter((row) => granted.some((action) => suits(action, row)));
+  const idOf = (row) => targetOf(row).executionId;
+  const keyOf = (row) => `${idOf(row)} ${stateOf(row)} ${isHeld(row)}`;
+  const fetched = await fetchRefusals(get, candidates.filter((row) => !knownRefusals[keyOf(row)]).map(idOf));
+  const refusals = Object.fromEntries(
+    candidates.map((row) => [keyOf(row), knownRefusals[keyOf(row)] ?? fetched[idOf(row)] ?? []]),
+  );
+  knownRefusals = refusals;
+  const accepts = (action, row) => suits(action, row) && !refusals[keyOf(row)].includes(action.operation);
+  const offered = granted.filter((action) => isOperator() || rows.some((row) => accepts(action, row)));
+  const forRows = (selected) =>
+    offered.map((action) => applyToRows(action, selected.filter((row) => accepts(action, row))));
+  return {
+    buttons: offered.map((action) => applyToAll(action, filter)),
+    select: offered.length > 0 ? selection(rows, forRows) : null,
+  };
+}
+
+/** Returns the button that redrives a lane or a destination. A tenant's token gets it for its own destinations. */
+export function redriveAll(target) {
+  if (ownTenant() && !target.destination.startsWith(`${ownTenant()}.`)) return null;
+  return applyToAll(REDRIVE, { ...target, state: "failed" });
+}
+
+/**
  * Returns the button that applies `action` to all matches, or null unless the filter selects a suitable state.
  * @param {Action} action
  */
-export function applyToAll(action, filter) {
+function applyToAll(action, filter) {
   // Only some of the stuck runs are held, so the others are left out of the search's results.
   const needsHeld = action.states.includes(HELD);
   if (needsHeld ? !filter.stuck : !action.states.includes(stateOf(filter))) return null;
@@ -112,25 +164,24 @@ export function applyToAll(action, filter) {
   return bulkButton(`${action.name} all…`, action, {
     title: `${action.name} all matching ${action.noun}s`,
     command: [`forebay ${action.noun} ${action.name.toLowerCase()}`, ...options.map(flag)].join(" "),
-    find: (progress, signal) =>
-      search(
-        action.noun === "run" ? "/api/v1/runs" : "/api/v1/messages",
-        Object.fromEntries(options),
-        needsHeld ? isHeld : () => true,
-        progress,
-        signal,
-      ),
+    find: async (progress, signal) => {
+      const endpoint = action.noun === "run" ? "/api/v1/runs" : "/api/v1/messages";
+      const isTarget = needsHeld ? isHeld : () => true;
+      const found = await search(endpoint, Object.fromEntries(options), isTarget, progress, signal);
+      const ids = found.map(({ executionId }) => executionId);
+      const refusals = await fetchRefusals((path, parameters) => get(path, parameters, signal), ids);
+      return found.filter(({ executionId }) => !refusals[executionId]?.includes(action.operation));
+    },
   });
 }
 
 /**
- * Returns the button that applies `action` to the rows in a suitable state, or null if there are none.
+ * Returns the button that applies `action` to `rows`, or null if there are none.
  * @param {Action} action
  * @param {(Schema<"ListedRun"> | Schema<"MessageSummary">)[]} rows
  */
-export function applyToRows(action, rows) {
-  const suits = (row) => action.states.includes(stateOf(row)) || (action.states.includes(HELD) && isHeld(row));
-  const targets = rows.filter(suits).map(targetOf);
+function applyToRows(action, rows) {
+  const targets = rows.map(targetOf);
   if (targets.length === 0) return null;
   const title = `${action.name} ${plural(targets.length, action.noun, `${action.noun}s`)}`;
   return bulkButton(`${title}…`, action, { title, find: () => targets });
@@ -147,6 +198,8 @@ function flag([name, value]) {
 const stateOf = (item) => item.status ?? item.state;
 
 const isHeld = (row) => row.waiting?.reason === "uncertain";
+
+const suits = ({ states }, row) => states.includes(stateOf(row)) || (states.includes(HELD) && isHeld(row));
 
 /** @param {Schema<"ListedRun"> | Schema<"MessageSummary">} item */
 const targetOf = ({ id, position, ...item }) => ({
@@ -207,7 +260,7 @@ function bulkButton(text, action, { title, command, find }) {
 }
 
 /** Runs a search to its end. @param {"/api/v1/runs" | "/api/v1/messages"} path */
-async function search(path, filter, suits, progress, signal) {
+async function search(path, filter, isTarget, progress, signal) {
   // A search by key matches keys of several kinds, such as idempotency keys and ordering keys. The same text can also
   // occur in other tenants and flows. Both checks keep the action from hitting such unrelated matches.
   if (filter.key && !filter.key_kind) {
@@ -223,7 +276,7 @@ async function search(path, filter, suits, progress, signal) {
     if ((filter.key || filter.source_key) && places.size > 1) {
       throw new Error("The key matches in several places, where it may mean different things. Narrow the search.");
     }
-    targets.push(...page.items.filter(suits).map(targetOf));
+    targets.push(...page.items.filter(isTarget).map(targetOf));
     if (targets.length > TARGETS_MAX) throw new Error("Too many matches. Narrow the search or use the command above.");
     after = page.next ?? "";
   } while (after);

@@ -27,7 +27,13 @@ const FROM_HOST_NAME = "Leave empty to take it from the destination's host name.
 
 /** @type {Fields<"PUT", "/api/v1/credentials/{name}">} */
 const APP_FIELDS = [
-  { name: "return_urls", label: "Return URLs", type: "list", hint: "Where an app's links may send the browser." },
+  {
+    name: "return_urls",
+    label: "Return URLs",
+    type: "list",
+    hint: "Where an app's links may send the browser.",
+    when: () => !ownTenant(),
+  },
   { name: "account", label: "Account ID", placeholder: "{/team/id}", advanced: true },
   { name: "api_url", label: "API URL", placeholder: "{/instance_url}", advanced: true },
   { name: "api_hosts", label: "API hosts", type: "list", placeholder: "*.my.example.com", advanced: true },
@@ -82,9 +88,13 @@ const SPEC_FIELDS = [
   // Types share some fields, and each must appear once. Reversing twice keeps its last occurrence.
   ...[...new Set(Object.values(FIELDS_BY_TYPE).flat().reverse())].reverse().map((field) => ({
     ...field,
-    when: (values) => FIELDS_BY_TYPE[values.type].includes(field),
+    when: (values) => FIELDS_BY_TYPE[values.type].includes(field) && (field.when?.(values) ?? true),
   })),
 ];
+
+/** Whether a tenant may set a field in an operator's credential. Others could send its secrets elsewhere. */
+const isRotatable = (field) =>
+  field.type === "password" || ["username", "access_key_id", "secrets", "certificate"].includes(field.name);
 
 /** OAuth2 has too many rare keys for a field each. */
 const OTHER_KEYS = {
@@ -169,11 +179,16 @@ function createButton(noun, fields) {
 
 /** Returns the button that changes some keys, such as the secret. @param {Schema<"Credential">} credential */
 export function changeCredential(credential) {
-  const { name, type, app, options } = credential;
+  const { name, type, app, options, by_operator } = credential;
+  // The tenant could read what an operator patches into its own credential.
+  if (!by_operator && !ownTenant()) return null;
   // `options` has the keys that cannot hold a secret. The API never returns the others, so their fields start empty.
   const values = app ? options : {};
   if (!type || !(type in FIELDS_BY_TYPE)) return null;
-  const fields = FIELDS_BY_TYPE[type].map((field) => ({ ...field, required: false, value: values[field.name] }));
+  const onlyRotates = by_operator && ownTenant();
+  const fields = FIELDS_BY_TYPE[type]
+    .filter((field) => !onlyRotates || isRotatable(field))
+    .map((field) => ({ ...field, required: false, value: values[field.name] }));
   return actionButton("Edit…", "primary", {
     operation: "patch_credential",
     title: `Edit ${name}`,
@@ -182,7 +197,7 @@ export function changeCredential(credential) {
     label: "Save",
     fields: [
       ...fields,
-      ...(type === "oauth2" ? [OTHER_KEYS] : []),
+      ...(type === "oauth2" && !onlyRotates ? [OTHER_KEYS] : []),
       ...(app ? [{ ...BREAK_CONNECTIONS, advanced: true }] : []),
     ],
     run: (values) =>
@@ -197,7 +212,8 @@ export function changeCredential(credential) {
 
 /** Returns the button that deletes a credential or an app. @param {Schema<"Credential">} credential */
 export function removeCredential(credential) {
-  const { name, app } = credential;
+  const { name, app, by_operator } = credential;
+  if (by_operator && ownTenant()) return null;
   const command = app ? `forebay app delete ${name}` : `forebay credential delete ${target(credential)}`;
   return actionButton("Remove…", "danger", {
     operation: "remove_credential",

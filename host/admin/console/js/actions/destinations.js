@@ -2,69 +2,20 @@
 // destination that all tenants share.
 
 import { send } from "../api.js";
+import { appliesTo, keyFields, toText } from "../destination_keys.js";
 import { NAME_FIELD, changes, tenantField } from "../fields.js";
+import { ownTenant } from "../session.js";
 import { actionButton, saveIfChanged, shellQuote } from "./common.js";
 
-const choices = (...values) => [["", "default"], ...values.map((value) => [value, String(value)])];
-
-/** @type {Input<"preset">} */
-const PRESET = { name: "preset", label: "API preset", placeholder: "stripe", hint: "Supplies the URL and defaults." };
-/** @type {Input<"url">} */
-const URL_FIELD = { name: "url", label: "URL", placeholder: "https://api.example/hooks" };
-/** @type {Input<"credential">} */
-const CREDENTIAL = { name: "credential", label: "Credential", hint: "Name of a stored credential." };
-/** @type {Input<"rate_limit">} */
-const RATE_LIMIT = { name: "rate_limit", label: "Rate limit per tenant", placeholder: "100/10s" };
-
-/**
- * Returns the fields other than the URL. `isOwned(values)` tells whether the destination belongs to a tenant.
- * @returns {Fields<"PUT", "/api/v1/destinations/{name}">}
- */
-function settingFields(isOwned) {
-  const when = (values) => !isOwned(values);
-  /** @type {Fields<"PUT", "/api/v1/destinations/{name}">} */
-  const advanced = [
-    RATE_LIMIT,
-    { name: "deadline_ms", label: "Timeout (ms)", type: "number" },
-    { name: "retry_initial_ms", label: "First backoff (ms)", type: "number" },
-    { name: "retry_max_ms", label: "Longest backoff (ms)", type: "number" },
-    { name: "attempts_max", label: "Attempts", type: "number" },
-    { name: "pack_retries", label: "Packs may limit retries", options: choices(true, false) },
-    { name: "permanent_statuses", label: "Permanent statuses", type: "list", placeholder: "400, 422" },
-    { name: "uncertain", label: "Unknown outcomes", options: choices("retry", "hold", "end") },
-    {
-      name: "idempotent",
-      label: "Writes that are safe to repeat",
-      type: "list",
-      separator: ",",
-      placeholder: "/search, PATCH /issues/*",
-    },
-    { name: "idempotency_key_hours", label: "Hours for which the API remembers a key", type: "number" },
-    { name: "in_flight_messages", label: "In flight per lane", type: "number" },
-    { name: "in_flight_initial", label: "Initial adaptive limit", type: "number", when },
-    { name: "total_rate_limit", label: "Total rate limit", when },
-    { name: "ordering", label: "Ordering", options: choices("none", "exact", "hashed"), when },
-    { name: "allow_shared_credential", label: "Allow shared credential", options: choices(true, false), when },
-    { name: "redirect_hosts", label: "Redirects that keep the credential", type: "list", placeholder: "*.api.example" },
-    { name: "http2", label: "Offer HTTP/2", options: choices(true, false), when },
-    { name: "trusted_packs", label: "Packs whose SQL needs no approval", type: "list", when },
-    { name: "receipt_days", label: "Days to keep SQL receipts", type: "number", when },
-    { name: "connections", label: "SQL connections per host", type: "number", when },
-    { name: "weight", label: "Weight", type: "number", when },
-  ];
-  return [
-    { name: "subscribe", label: "Subscribes to", type: "list", placeholder: "invoice.*, user.created", when: isOwned },
-    { name: "secret", label: "Signing secret", hint: "Name of a secret. Without one, messages are unsigned." },
-    CREDENTIAL,
-    ...advanced.map((field) => ({ ...field, advanced: true })),
-  ];
-}
-
-/** Returns a setting as an argument has it. */
-const toText = (value) => (value?.constructor === Object ? JSON.stringify(value) : value);
+/** @type {Fields<"PUT", "/api/v1/destinations/{name}/bindings/{tenant}">} */
+const OVERRIDES = [
+  { name: "url", label: "URL", placeholder: "https://api.example/hooks" },
+  { name: "credential", label: "Credential", hint: "Name of one of the tenant's credentials." },
+  { name: "rate_limit", label: "Rate limit", placeholder: "100/10s" },
+];
 
 function setCommand(name, settings) {
-  const pairs = Object.entries(settings).map(([key, value]) => shellQuote(`${key}=${toText(value) ?? ""}`));
+  const pairs = Object.entries(settings).map(([key, value]) => shellQuote(`${key}=${toText(value ?? "", ",")}`));
   return ["forebay destination set", name, ...pairs].join(" ");
 }
 
@@ -74,9 +25,9 @@ async function save(method, parameters, settings) {
   return [`Destination ${parameters.name} is saved.`, ...notes].join(" ");
 }
 
-/** Returns the button that creates a destination. */
-export function createDestination(tenant) {
-  const settings = [PRESET, URL_FIELD, ...settingFields((values) => values.tenant)];
+/** Returns the button that creates a destination. `keys` is the result of `fetchKeys`. */
+export function createDestination(keys, tenant) {
+  const settings = keyFields(keys, (schema, values) => appliesTo(schema, values.tenant, values.url));
   // A destination that belongs to one tenant is named `TENANT.NAME`.
   const fullName = (values) => [values.tenant, values.name || "NAME"].filter(Boolean).join(".");
   return actionButton("New destination…", "create", {
@@ -95,14 +46,18 @@ export function createDestination(tenant) {
 
 /**
  * Returns the button that changes a destination, unless somebody else changes it first.
+ * @param {Options} keys The result of `fetchKeys`.
  * @param {Schema<"DestinationStatus">} destination
  */
-export function editDestination({ name, version, settings }) {
-  const shown = { ...settings };
-  const fields = [
-    { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
-    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: shown[field.name] })),
-  ];
+export function editDestination(keys, { name, version, settings, stored_settings, operator_keys }) {
+  const { url, ...shown } = settings ?? stored_settings ?? {};
+  // If the URL changes the kind of destination, the keys of the old kind stay in view, so that they can be cleared.
+  const applies = (schema, values) => [url, values.url || url].some((url) => appliesTo(schema, name.includes("."), url));
+  const hiddenUrl = { placeholder: url, hint: "Leave empty to keep the URL. Its path is never shown." };
+  const fields = keyFields(keys, applies)
+    // A preset is not stored: it only supplies the values of other keys.
+    .filter((field) => field.name !== "preset" && !(ownTenant() && operator_keys.includes(field.name)))
+    .map((field) => ({ ...field, value: shown[field.name], ...(field.name === "url" && hiddenUrl) }));
   // `ordering` decides which queue each message waits in. If it changes, delivery is interrupted while the pending
   // messages are sorted into their new queues, so the host does that only if it is asked to.
   const reorder = {
@@ -122,12 +77,13 @@ export function editDestination({ name, version, settings }) {
     fields: [...fields, reorder],
     command: (values) => setCommand(name, changes(fields, values)) + (values.reorder ? " --reorder" : ""),
     run: (values) =>
-      saveIfChanged(changes(fields, values), (keys) => save("PATCH", { name, version, reorder: values.reorder }, keys)),
+      saveIfChanged(changes(fields, values), (body) => save("PATCH", { name, version, reorder: values.reorder }, body)),
   });
 }
 
 /** Returns the button that removes a destination. @param {Schema<"DestinationStatus">} destination */
-export function removeDestination({ name, version }) {
+export function removeDestination({ name, version, operator_keys }) {
+  if (ownTenant() && operator_keys.length > 0) return null;
   return actionButton("Remove…", "danger", {
     operation: "remove_destination",
     title: `Remove ${name}`,
@@ -152,18 +108,17 @@ export function removeDestination({ name, version }) {
 
 /** Returns the button that sets a tenant's overrides for a shared destination. */
 export function bindDestination(name) {
-  const overrides = [URL_FIELD, CREDENTIAL, RATE_LIMIT];
   return actionButton("Bind…", "primary", {
     operation: "bind_destination",
     title: `Bind ${name} for a tenant`,
     paragraphs: ["Sets the tenant's overrides. Empty fields stay as they are. To remove an override, unbind first."],
-    fields: [{ ...tenantField(), required: true }, ...overrides],
+    fields: [{ ...tenantField(), required: true }, ...OVERRIDES],
     run: async (values) => {
       await send(
         "PUT",
         "/api/v1/destinations/{name}/bindings/{tenant}",
         { name, tenant: values.tenant },
-        changes(overrides, values),
+        changes(OVERRIDES, values),
       );
       return "The binding is saved.";
     },

@@ -93,8 +93,16 @@ async function drainPass(pack, request) {
   return total;
 }
 
-/** Returns the button that activates a generation. @param {Schema<"Generation">} generation */
-export function activateGeneration(generation) {
+/**
+ * Returns the button that activates a generation.
+ * @param {Schema<"Generation">} generation
+ * @param {Schema<"Generation">[]} generations All of the pack's.
+ */
+export function activateGeneration(generation, generations) {
+  // Only an admin may undo the deactivation of a pack.
+  const isDeactivated =
+    generations.every(({ stage }) => stage !== "active") && generations.some(({ activated_at }) => activated_at);
+  if (isDeactivated && !isAdmin()) return null;
   const name = `${generation.pack}@${generation.generation}`;
   // A pack's SQL runs with the database login of a destination, so an admin must approve it before the activation. The
   // digest ties the approval to exactly the statements that the dialog shows.

@@ -5,7 +5,7 @@ import { get, send } from "../api.js";
 import { button, idLink } from "../components.js";
 import { confirm, inspect } from "../dialog.js";
 import { NAME_FIELD, changes } from "../fields.js";
-import { can, isAdmin, isOperator } from "../session.js";
+import { can, isAdmin, isOperator, ownTenant } from "../session.js";
 import { actionButton, saveIfChanged, shellQuote, stateMessage } from "./common.js";
 
 /** @type {(tenant: Partial<Schema<"Tenant">>) => Input<keyof Schema<"TenantSettings"> | "pack_selection">[]} */
@@ -128,7 +128,9 @@ function setState(name, next, text, effect) {
 }
 
 /** Returns the button that deletes a tenant and erases its data. @param {Schema<"Tenant">} tenant */
-export function deleteTenant({ name }) {
+export function deleteTenant({ name, state }) {
+  // An application could otherwise undo a suspension, by creating the tenant again.
+  if (state !== "active" && !isAdmin()) return null;
   return actionButton("Delete…", "danger", {
     operation: "delete_tenant",
     title: `Delete ${name}`,
@@ -143,6 +145,17 @@ export function deleteTenant({ name }) {
       return "Erasure has started.";
     },
   });
+}
+
+/**
+ * Returns the buttons that replace and remove a secret.
+ * @param {string} tenant
+ * @param {Schema<"StoredSecret">} secret
+ */
+export function secretActions(tenant, { name, by_operator }) {
+  if (by_operator && ownTenant()) return [];
+  // Only the host writes the secrets of registered routes.
+  return [!name.startsWith("registered-") && setSecret(tenant, name), removeSecret(tenant, name)];
 }
 
 /** Returns the button that replaces a secret, or creates one if `name` is omitted. */
@@ -167,7 +180,7 @@ export function setSecret(tenant, name) {
 }
 
 /** Returns the button that deletes a secret. */
-export function removeSecret(tenant, name) {
+function removeSecret(tenant, name) {
   return actionButton("Remove…", "danger", {
     operation: "remove_secret",
     title: `Remove ${name}`,
@@ -188,12 +201,14 @@ export function editPackSettings(tenant, pack) {
   const path = "/api/v1/packs/{pack}/settings/{tenant}";
   const title = `Settings of ${pack} for ${tenant}`;
   /** @param {Schema<"PackSettings">} settings */
-  const open = ({ defaults, overrides }) => {
+  const open = ({ defaults, overrides, operator_keys }) => {
+    const fixed = { readonly: true, hint: "An operator has set this." };
     const fields = Object.entries(defaults).map(([name, placeholder]) => ({
       name,
       label: name,
       placeholder,
       value: overrides[name],
+      ...(ownTenant() && operator_keys.includes(name) && fixed),
     }));
     if (fields.length === 0) return inspect(title, async () => "This pack has no settings.");
     const run = (values) =>
@@ -210,8 +225,11 @@ export function editPackSettings(tenant, pack) {
 
 /** Returns the buttons that run, pause and change a schedule in a tenant. @param {Schema<"TenantSchedule">} schedule */
 export function scheduleActions(tenant, pack, schedule) {
-  const { name, app, state, every_seconds } = schedule;
+  const { name, app, state, every_seconds, operator_keys } = schedule;
   if (!app && !isOperator()) return [];
+  /** Like `actionButton`, unless an operator has set `key` and the token is not one's. */
+  const keyButton = (key, text, options) =>
+    isOperator() || !operator_keys.includes(key) ? actionButton(text, "primary", options) : null;
   const command = `forebay pack schedule ${pack} ${name} --tenant ${tenant}`;
   const change = async (keys) => {
     const changed = await send("PATCH", "/api/v1/packs/{pack}/schedules/{tenant}", { pack, tenant }, { name, ...keys });
@@ -222,7 +240,7 @@ export function scheduleActions(tenant, pack, schedule) {
   ];
   const verb = state === "paused" ? "Resume" : "Pause";
   return [
-    actionButton("Run now…", "primary", {
+    keyButton("paused", "Run now…", {
       operation: "start_run",
       title: `Run ${name} now`,
       paragraphs: ["It starts after any run of the schedule that is in progress."],
@@ -232,13 +250,13 @@ export function scheduleActions(tenant, pack, schedule) {
         return ["The run ", idLink(id), " is queued."];
       },
     }),
-    actionButton(`${verb}…`, "primary", {
+    keyButton("paused", `${verb}…`, {
       operation: "patch_schedule",
       title: `${verb} ${name} for ${tenant}`,
       command: `${command} --${verb.toLowerCase()}`,
       run: () => change({ paused: state !== "paused" }),
     }),
-    actionButton("Period…", "primary", {
+    keyButton("every_seconds", "Period…", {
       operation: "patch_schedule",
       title: `Period of ${name} for ${tenant}`,
       label: "Save",

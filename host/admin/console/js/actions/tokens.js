@@ -5,6 +5,7 @@ import { copyable } from "../components.js";
 import { h } from "../dom.js";
 import { NAME_FIELD, tenantField } from "../fields.js";
 import { now } from "../format.js";
+import { caller, ownTenant } from "../session.js";
 import { actionButton } from "./common.js";
 
 const DAY_MS = 86_400_000;
@@ -42,7 +43,9 @@ export function createToken(tenant) {
 }
 
 /** Returns the button that revokes a token. @param {Schema<"Token">} token */
-export function revokeToken({ name, tenant }) {
+export function revokeToken({ name, tenant, created_by }) {
+  // A tenant's token may revoke only itself, and the tokens that the tenant has created.
+  if (ownTenant() && caller.name !== `${tenant}/${name}` && !created_by.startsWith(`${tenant}/`)) return null;
   return actionButton("Revoke…", "danger", {
     operation: "revoke_token",
     title: `Revoke ${name}`,

@@ -3,7 +3,7 @@
 // A *destination* is an API or receiver that packs may send to. A *binding* is one tenant's overrides for a shared
 // destination, and a *gate* is the setting that pauses or closes delivery to it.
 
-import { REDRIVE, applyToAll } from "../actions/bulk.js";
+import { redriveAll } from "../actions/bulk.js";
 import {
   bindDestination,
   createDestination,
@@ -26,7 +26,8 @@ import {
   tenantLink,
   withCode,
 } from "../components.js";
-import { count, duration } from "../format.js";
+import { fetchKeys, toText } from "../destination_keys.js";
+import { count } from "../format.js";
 import { TENANT_FILTER, fetchPage, filters, pager } from "../lists.js";
 import { ownTenant } from "../session.js";
 import { failingLanes, failureCause } from "./alerts.js";
@@ -40,7 +41,7 @@ export async function destinations({ path, query, get }) {
       description: tenant
         ? `Endpoints that belong to ${tenant}.`
         : "Endpoints that all tenants share. Filter by a tenant to see its own.",
-      actions: [createDestination(tenant)],
+      actions: [createDestination(await fetchKeys(get), tenant)],
     }),
     filters(path, query, [{ ...TENANT_FILTER, placeholder: "shared" }]),
     await destinationTable(get, tenant),
@@ -70,7 +71,8 @@ export async function destinationTable(get, tenant) {
 
 /** @param {View} view */
 export async function destination({ id, path, query, get }) {
-  const [item, lanes, messages, bindings] = await Promise.all([
+  const [keys, item, lanes, messages, bindings] = await Promise.all([
+    fetchKeys(get),
     get("/api/v1/destinations/{name}", { name: id }),
     get("/api/v1/lanes", { destination: id, degraded: true }),
     get("/api/v1/messages", { destination: id, limit: 8 }),
@@ -85,10 +87,10 @@ export async function destination({ id, path, query, get }) {
       state: status(item, lanes),
       description: item.settings?.url,
       actions: [
-        applyToAll(REDRIVE, { destination: id, state: "failed" }),
+        redriveAll({ destination: id }),
         gate ? resumeLane(gate, lanes.gates) : pauseLane(target, lanes.gates),
         // Only a destination that was set through the API can be changed here, unlike one in the configuration file.
-        item.origin === "set" && editDestination(item),
+        item.origin === "set" && editDestination(keys, item),
         item.origin === "set" && maySetGates(id, lanes.gates) && removeDestination(item),
       ],
     }),
@@ -97,7 +99,7 @@ export async function destination({ id, path, query, get }) {
       .slice(0, 3)
       .map((lane) => notice("bad", `Delivery for ${lane.tenant} is failing: `, withCode(failureCause(lane)))),
     item.missing_secrets.slice(0, 3).map(({ reason }) => notice("warn", reason)),
-    settingSection(item),
+    settingSection(keys, item),
     panel(
       "Latest messages",
       [link("Lanes", "/operations", target), link("View all", "/messages", { ...target, kind: "all" })],
@@ -134,42 +136,16 @@ function status(item, lanes) {
   return item.missing_secrets.length ? badge("secret missing", "warn") : badge("enabled", "good");
 }
 
-/** @param {Schema<"DestinationStatus">} item */
-function settingSection(item) {
+/** @param {Options} keys @param {Schema<"DestinationStatus">} item */
+function settingSection(keys, item) {
   const { settings, pending } = item;
   if (!settings) return null;
+  const text = (name) => (settings[name] == null ? keys[name]["x-unset"] : toText(settings[name]));
   const list = propertyList([
     ["Defined in", origin(item)],
     ["Pending messages", pending && `${count(pending.messages)}${pending.has_more ? "+" : ""}`],
-    ["Subscribes to", settings.subscribe?.join(", ")],
-    // Only a database has `connections`, and signing does not apply to it.
-    ["Signing secret", settings.connections ? null : (settings.secret ?? "none")],
-    ["Credential", settings.credential],
-    ["Rate limit per tenant", settings.rate_limit],
-    ["Total rate limit", settings.total_rate_limit],
-    ["Timeout", settings.deadline_ms ? duration(settings.deadline_ms) : "15 s, or 5 min for a step's write to an API"],
-    ["Attempts", count(settings.attempts_max)],
-    ["Packs may limit retries", settings.pack_retries ? "yes" : "no"],
-    ["Backoff", `${duration(settings.retry_initial_ms)} to ${duration(settings.retry_max_ms)}`],
-    ["Permanent statuses", settings.permanent_statuses?.join(", ")],
-    ["Redirect hosts", settings.redirect_hosts?.join(", ")],
-    ["HTTP/2", settings.http2 ? "offered" : null],
-    ["Lists in forms", settings.list_brackets ? "with brackets" : null],
     ["Writes", guarantee(settings.receipt_days)],
-    ["Trusted packs", settings.trusted_packs?.join(", ")],
-    ["Connections per host", settings.connections],
-    ["Response rules", settings.response_rules?.length],
-    ["Headers", settings.headers && JSON.stringify(settings.headers)],
-    ["Unknown outcomes", settings.uncertain ?? "hold the writes that are not safe to repeat"],
-    ["Safe to repeat", settings.idempotent?.join(", ")],
-    ["Hours for which the API remembers a key", settings.idempotency_key_hours],
-    ["Ordering", settings.ordering ?? "each key in order"],
-    [
-      "In flight per lane",
-      `${settings.in_flight_messages ?? "Adaptive number of"} messages, ${settings.in_flight_mib ?? 16} MiB`,
-    ],
-    ["Initial adaptive limit", settings.in_flight_initial],
-    ["Weight", settings.weight],
+    ...Object.keys(keys).map((name) => [name, text(name)]),
   ]);
   return section("Settings", list);
 }

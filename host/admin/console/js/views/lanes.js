@@ -3,7 +3,7 @@
 // A *lane* is the queue of one tenant's messages to one destination. Its *gate* is open, paused or closed by a setting,
 // and its *circuit* breaker opens when the destination keeps failing.
 
-import { REDRIVE, applyToAll } from "../actions/bulk.js";
+import { redriveAll } from "../actions/bulk.js";
 import { closeLane, pauseLane, resumeLane, setAnyGate } from "../actions/lanes.js";
 import { aside, badge, hint, link, notice, panel, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
@@ -88,7 +88,7 @@ function laneTable(rows, gates, isFiltered) {
   const actions = (lane) => [
     lane.gate === "open" ? pauseLane(target(lane), gates) : resume(lane),
     lane.gate === "closed" ? null : closeLane(target(lane), gates),
-    applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "failed" }),
+    redriveAll(target(lane)),
   ];
   /** @param {Schema<"LaneView">} lane */
   const name = (lane) => [

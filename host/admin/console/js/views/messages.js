@@ -1,10 +1,9 @@
 // The list of messages, the outgoing requests that the host queues and delivers. Other views reuse its table.
 
-import { CANCEL, REDRIVE, RESOLVE, applyToAll, applyToRows } from "../actions/bulk.js";
+import { CANCEL, REDRIVE, RESOLVE, listActions } from "../actions/bulk.js";
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
 import { relative } from "../format.js";
-import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
-import { can } from "../session.js";
+import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 import { MESSAGE_STATES } from "../states.js";
 
 /** @type {Filters<"/api/v1/messages">} */
@@ -35,15 +34,12 @@ export async function messages({ path, query, get }) {
   const kind = /** @type {Schema<"MessageKind"> | "all"} */ (query.get("kind") ?? "message");
   const filter = { ...filterOf(query, FILTERS), kind: kind === "all" ? undefined : kind };
   const page = await fetchPage(get, "/api/v1/messages", filter);
-  const actions = [REDRIVE, RESOLVE, CANCEL].filter((action) => can(action.operation));
-  const select = actions.length
-    ? selection(page.items, (rows) => actions.map((action) => applyToRows(action, rows)))
-    : null;
+  const { buttons, select } = await listActions(get, [REDRIVE, RESOLVE, CANCEL], page.items, filter);
   const empty = emptyText("messages", query, page, "They come from flows and from POST /api/v1/messages.");
   return [
     heading("Messages", {
       description: DESCRIPTIONS[kind],
-      actions: actions.map((action) => applyToAll(action, filter)),
+      actions: buttons,
     }),
     filters(path, query, FILTERS),
     messageTable(page.items, empty, select?.column),

@@ -77,7 +77,7 @@ function columns(generations) {
   /** @param {Schema<"Generation">} generation */
   const actions = (generation) => [
     // SQL statements need an admin's approval, which is given by activating, even if the generation is active.
-    generation.stage === "active" && !generation.unapproved ? null : activateGeneration(generation),
+    generation.stage === "active" && !generation.unapproved ? null : activateGeneration(generation, generations),
     // Runs that have started stay on their generation. Draining moves them to another one, or fails them.
     generation.unfinished_runs + generation.pending_timers > 0 && generation.stage !== "active"
       ? drainGeneration(generation, generations)

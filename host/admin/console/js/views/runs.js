@@ -2,11 +2,11 @@
 //
 // A *run* is one whole job. It gets another *execution* when its flow continues afresh, or an operator replays it.
 
-import { CANCEL_RUNS, REPLAY, RESOLVE_RUNS, applyToAll, applyToRows } from "../actions/bulk.js";
+import { CANCEL_RUNS, REPLAY, RESOLVE_RUNS, listActions } from "../actions/bulk.js";
 import { aside, badge, heading, idLink, table, tenantLink, time } from "../components.js";
 import { h } from "../dom.js";
 import { elapsed } from "../format.js";
-import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
+import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 import { can, ownTenant } from "../session.js";
 import { RUN_STATUSES, stateLabel } from "../states.js";
 import { waitLines } from "./waiting.js";
@@ -62,15 +62,12 @@ export async function runs({ path, query, get }) {
   ]);
   const suggestions = [...new Set(packs.items.map(({ pack }) => pack))].sort();
   const fields = FILTERS.map((field) => (field.name === "pack" ? { ...field, suggestions } : field));
-  const actions = [REPLAY, RESOLVE_RUNS, CANCEL_RUNS].filter(({ operation }) => can(operation));
-  const select = actions.length
-    ? selection(page.items, (rows) => actions.map((action) => applyToRows(action, rows)))
-    : null;
+  const { buttons, select } = await listActions(get, [REPLAY, RESOLVE_RUNS, CANCEL_RUNS], page.items, filter);
   const empty = emptyText("runs", query, page, can("list_packs") ? FIRST_RUN_HINT : "");
   return [
     heading("Runs", {
       description: "What webhooks, schedules and the API have started, newest first.",
-      actions: actions.map((action) => applyToAll(action, filter)),
+      actions: buttons,
     }),
     filters(path, query, fields),
     runTable(page.items, empty, { selectColumn: select?.column, tenant: filter.tenant }),

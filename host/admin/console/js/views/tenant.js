@@ -10,8 +10,8 @@ import {
   disableTenant,
   editPackSettings,
   editTenant,
-  removeSecret,
   scheduleActions,
+  secretActions,
   setSecret,
   toggleSuspension,
 } from "../actions/tenants.js";
@@ -31,6 +31,7 @@ import {
   table,
   time,
 } from "../components.js";
+import { fetchKeys } from "../destination_keys.js";
 import { h } from "../dom.js";
 import { bytes, count, relative } from "../format.js";
 import { fetchPage, pager } from "../lists.js";
@@ -206,14 +207,15 @@ async function findLastRun(get, tenant, { pack, name }) {
 
 /** @param {View} view @param {string[]} packs */
 async function configurationPanels({ id: tenant, path, query, get }, packs) {
-  const [routes, destinations, secrets] = await Promise.all([
+  const [keys, routes, destinations, secrets] = await Promise.all([
+    can("put_destination") && fetchKeys(get),
     routeTable(get, tenant),
     destinationTable(get, tenant),
     fetchPage(get, "/api/v1/tenants/{tenant}/secrets", { tenant, after: query.get("after") }),
   ]);
   return [
     section("Routes", routes),
-    panel("Destinations", [createDestination(tenant)], destinations),
+    panel("Destinations", [keys && createDestination(keys, tenant)], destinations),
     panel("Secrets", [setSecret(tenant)], secretTable(tenant, secrets.items), pager(path, query, secrets.next)),
     section("Packs", packTable(tenant, packs)),
   ];
@@ -242,7 +244,7 @@ function secretTable(tenant, secrets) {
     ["Secret", ({ name }) => name, "wide primary"],
     ["Values", ({ values }) => values, "number"],
     ["Changed", ({ changed_at }) => time(changed_at), "fit"],
-    rowActions(({ name }) => [setSecret(tenant, name), removeSecret(tenant, name)]),
+    rowActions((secret) => secretActions(tenant, secret)),
   ];
   return table("Secrets", columns, secrets, ({ name }) => name, "No stored secrets. Secret files are not listed.");
 }

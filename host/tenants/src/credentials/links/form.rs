@@ -20,11 +20,28 @@ use super::visits::Visit;
 use super::{Link, LinkError, Linked, Provider};
 use crate::TenantError;
 use crate::credentials::app_spec::{AppSpec, proof_url};
+use crate::credentials::changes::refused;
 use crate::credentials::forms::FormError;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};
 
 type Fields = BTreeMap<String, String>;
+
+/// Converts the failure of a form for the application that has sent its fields.
+fn not_connected(error: LinkError) -> TenantError {
+    let reason = error.code();
+    let error = match error {
+        LinkError::Form(FormError::InvalidField(error)) => error,
+        LinkError::Form(FormError::KeyRejected(detail)) => {
+            TenantError::Invalid(format!("the provider has rejected the key ({detail}): ask the customer for another"))
+        }
+        error => {
+            let detail = error.detail().unwrap_or_else(|| error.to_string());
+            TenantError::Conflict(format!("the key was not kept ({reason}): {detail}"))
+        }
+    };
+    TenantError::NotConnected { reason, error: Box::new(error) }
+}
 
 impl Credentials {
     /// Connects a tenant with the fields that the application has collected itself.
@@ -56,19 +73,12 @@ impl Credentials {
             return Err(TenantError::Conflict(format!("app `{}` has no form: create a link instead", id.name)));
         };
         self.require_check(id, form)?;
-        self.expect_grant(id, target.app.keys(), &target.document, variables, *same_account)?;
+        self.is_same_account(&id.key(), target.app.keys(), &target.document, variables, *same_account).map_err(
+            |refusal| TenantError::NotConnected { reason: <&str>::from(&refusal), error: Box::new(refused(refusal)) },
+        )?;
         let result = self.submit_fields(id, &target.provider, fields, *same_account, Channel::Api).await;
         pages::report(id, &result);
-        result.map(|linked| linked.stored.credential).map_err(|error| match error {
-            LinkError::Form(FormError::InvalidField(error)) => error,
-            LinkError::Form(FormError::KeyRejected(detail)) => TenantError::Invalid(format!(
-                "the provider has rejected the key ({detail}): ask the customer for another"
-            )),
-            error => {
-                let detail = error.detail().unwrap_or_else(|| error.to_string());
-                TenantError::Conflict(format!("the key was not kept ({}): {detail}", error.code()))
-            }
-        })
+        result.map(|linked| linked.stored.credential).map_err(not_connected)
     }
 
     /// Counts an attempt, tries the fields at the provider, and stores them if it accepts them.
