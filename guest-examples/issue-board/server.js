@@ -96,9 +96,8 @@ app.post("/connect", async (request, response) => {
   try {
     await forebay.connections.submit(account.tenant, "gitea", { token: field(request, "token") });
   } catch (error) {
-    if (!(error instanceof ApiError && [409, 422].includes(error.status))) throw error;
-    const reason = error.status === 422 ? "key_rejected" : error.message.match(/\((\w+)\)/)?.[1];
-    return response.status(error.status).send(views.board(account, views.refusal(reason)));
+    if (!(error instanceof ApiError && error.reason)) throw error;
+    return response.status(error.status).send(views.board(account, views.refusal(error.reason)));
   }
   response.redirect(303, "/");
 });

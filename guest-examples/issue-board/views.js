@@ -22,6 +22,7 @@ const ADVICE = {
 
 const REFUSALS = {
   key_rejected: "Gitea has refused that token. Check that it is complete, and has read:user and write:issue.",
+  invalid_field: "That is not a token. Copy it from Gitea again.",
   check_failed: "Gitea is not answering, so we could not check the token. Try again in a few minutes.",
   too_many_attempts: "You have tried too many tokens. Try again in ten minutes.",
   account_taken: "That Gitea account is connected to another board. Disconnect it there first.",

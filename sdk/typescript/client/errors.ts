@@ -14,11 +14,14 @@ export class ApiError extends ForebayError {
   readonly status: number;
   /** The API's error code, or `unexpected_response` if something else has answered, such as a proxy. */
   readonly code: ErrorCode | "unexpected_response" | (string & {});
+  /** Why `connections.submit` has not kept a key, such as `key_rejected` or `account_taken`. */
+  readonly reason?: string;
 
-  constructor(status: number, code: ApiError["code"], message: string) {
+  constructor(status: number, code: ApiError["code"], message: string, reason?: string) {
     super(message);
     this.status = status;
     this.code = code;
+    this.reason = reason;
   }
 }
 

@@ -158,7 +158,9 @@ class Connections {
    * Connects a tenant with what the customer has entered for the fields of the app's form, such as an API key. If
    * the app cannot name accounts, `sameAccount` says whether that renews the connection.
    *
-   * @throws {ApiError} With the code `unprocessable` if the provider rejects the key.
+   * @throws {ApiError} With a `reason` if the key is not kept. That is `key_rejected` or `invalid_field` with the code
+   * `unprocessable`, or else another error code of a link, such as `check_failed`, `too_many_attempts`, `account_taken`
+   * or `account_mismatch`.
    */
   async submit(
     tenant: string,

@@ -165,7 +165,7 @@ function interpret(response: Response, text: string): Attempt {
   const { status } = response;
   const error =
     typeof body?.error?.code === "string"
-      ? new ApiError(status, body.error.code, body.error.message)
+      ? new ApiError(status, body.error.code, body.error.message, body.error.reason)
       : new ApiError(status, "unexpected_response", `the response, with status ${status}, is not from Forebay's API`);
   return { error, retryAfterMs: parseRetryAfter(response.headers.get("retry-after") ?? "") };
 }

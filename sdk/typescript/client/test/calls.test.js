@@ -64,6 +64,14 @@ test("the calls about a connection can name it", async (t) => {
   );
 });
 
+test("a key that is not kept has a reason, unlike other errors", async (t) => {
+  const taken = { code: "conflict", message: "why", reason: "account_taken" };
+  const refuse = (response) => response.writeHead(409).end(JSON.stringify({ error: taken }));
+  const { forebay } = await scripted(t, [refuse, error(409, "conflict")]);
+  await assert.rejects(forebay.connections.submit("acme", "crm", { key: "k" }), { status: 409, ...taken });
+  await assert.rejects(forebay.connections.submit("acme", "crm", { key: "k" }), { reason: undefined });
+});
+
 test("a run is not found for another tenant, and stays as it is", async (t) => {
   const calls = [
     (runs, options) => runs.get("run_1", options),
