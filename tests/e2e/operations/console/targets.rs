@@ -83,6 +83,20 @@ async fn stale_page_leaves_a_gate_that_was_set_since() -> anyhow::Result<()> {
     browser.close().await
 }
 
+/// The CLI has the same protection as the console: a pause that expects an open gate leaves a closed one.
+#[tokio::test(flavor = "multi_thread")]
+async fn stale_pause_command_leaves_a_closed_gate() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    call(&harness, 200, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await?;
+    for (expected, code, gate) in [("open", 4, "closed"), ("closed", 0, "paused")] {
+        let output = cli::forebay(&harness, &["lane", "set", "sink", "paused", "--expected-gate", expected]);
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert_eq!(harness.admin().get("/api/v1/lanes").await?["gates"][0]["gate"], gate);
+    }
+    Ok(())
+}
+
+// APP-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn second_click_and_reload_show_that_a_link_has_connected() -> anyhow::Result<()> {
