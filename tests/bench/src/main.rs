@@ -4,6 +4,7 @@
 //! share its machine, so their cost is included in the results.
 
 mod baseline;
+mod breadth;
 mod claim;
 mod cluster;
 mod disk_probe;
@@ -45,6 +46,7 @@ Examples:
   forebay-bench intake --pack github.fpk --seconds 30
   forebay-bench flow --pack github.fpk
   forebay-bench peers --rows five-steps --systems rust,restate --rounds 1
+  forebay-bench breadth --packs target/packs --cases sleeps,steps/ts
   forebay-bench scale-out --pack ts-steps.fpk --cases records
   forebay-bench waiting --pack steps.fpk
   forebay-bench runs --pack scripted.fpk --parts signals,answers
@@ -77,6 +79,8 @@ enum Benchmark {
     Flow(flow::Arguments),
     /// Compare Forebay with Restate and DBOS on flows with and without steps
     Peers(peers::Arguments),
+    /// Measure each feature through each interface, at a usual size and at ten times that
+    Breadth(breadth::Arguments),
     /// Measure how throughput grows with the number of hosts, each of which has a CPU quota
     ScaleOut(scale_out::Arguments),
     /// Measure what runs that await a slow API cost the host and another tenant
@@ -145,6 +149,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::SlowClients(args) => slow_clients::run(args, env).await,
         Benchmark::Flow(args) => flow::run(args, env).await,
         Benchmark::Peers(args) => peers::run(args, env).await,
+        Benchmark::Breadth(args) => breadth::run(args, env).await,
         Benchmark::ScaleOut(args) => scale_out::run(args, env).await,
         Benchmark::Waiting(args) => waiting::run(args, env).await,
         Benchmark::Runs(args) => runs::run(args, env).await,

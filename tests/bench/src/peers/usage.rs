@@ -18,10 +18,17 @@ const TICK: Duration = Duration::from_millis(10);
 const FAULT_FIELDS: Range<usize> = 7..11;
 /// The positions of utime, stime, cutime and cstime.
 const TIME_FIELDS: Range<usize> = 11..15;
+/// The positions of cutime and cstime.
+const REAPED_TIME_FIELDS: Range<usize> = 13..15;
 
 /// Returns the CPU time of the processes and their descendants, including those that have exited.
 pub(crate) fn cpu_time(roots: &[u32]) -> Duration {
     TICK.mul_f64(sum_stat(roots, TIME_FIELDS) as f64)
+}
+
+/// Returns the CPU time of the children of this process that have exited, and that it has waited for.
+pub(crate) fn reaped_cpu_time() -> Duration {
+    TICK.mul_f64(sum_fields(std::process::id(), REAPED_TIME_FIELDS) as f64)
 }
 
 /// Returns the page faults of the processes and their descendants, including those that have exited.
@@ -30,14 +37,14 @@ pub(super) fn page_faults(roots: &[u32]) -> u64 {
 }
 
 fn sum_stat(roots: &[u32], positions: Range<usize>) -> u64 {
-    let mut sum = 0;
-    for pid in with_descendants(roots) {
-        let stat = read(&format!("/proc/{pid}/stat"));
-        // The name may contain spaces.
-        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-        sum += fields.take(positions.end).skip(positions.start).filter_map(|n| n.parse::<u64>().ok()).sum::<u64>();
-    }
-    sum
+    with_descendants(roots).into_iter().map(|pid| sum_fields(pid, positions.clone())).sum()
+}
+
+fn sum_fields(pid: u32, positions: Range<usize>) -> u64 {
+    let stat = read(&format!("/proc/{pid}/stat"));
+    // The name may contain spaces.
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+    fields.take(positions.end).skip(positions.start).filter_map(|n| n.parse::<u64>().ok()).sum()
 }
 
 /// How often each thread of a system has gone to sleep: its voluntary context switches.
