@@ -2,9 +2,10 @@
 //!
 //! A guest executes only while it has one of the pack's slots.
 //!
-//! An [`Answer`] is a response that is not recorded yet. The first answer that the publisher offers starts a task here,
-//! which waits for a slot and executes the guest. One transaction then records the answers together with the run's next
-//! steps, or with its result. Guests have no side effects, so it does no harm if that transaction does not apply.
+//! An [`Answer`] is a response, or the end of a sleep, that is not recorded yet. The first answer that the publisher
+//! offers starts a task here, which waits for a slot and executes the guest. One transaction then records the answers
+//! together with the run's next steps, or with its result. Guests have no side effects, so it does no harm if that
+//! transaction does not apply.
 //!
 //! Whenever the run cannot get that far, it calls [`Answer::record_without_run`] and waits for a claim.
 //! `publisher::step_path` lists these cases. A guest that has already seen such an answer is *ahead* of its journal. It

@@ -148,10 +148,10 @@ impl StoredJournal {
     }
 }
 
-/// Returns the end of a step as its run sees it, if `record` has a response.
+/// Returns the end of a step as its run sees it, if `record` has a response or ends a sleep.
 pub(super) fn finished_by(record: &OutcomeRecord) -> Option<Finished> {
-    let finished = Finished::new(record.response()?.clone(), record.ended_at);
-    Some(Finished { sent_at: Some(record.sent_at()), ..finished })
+    let finished = Finished::new(record.step_outcome.clone()?, record.ended_at);
+    Some(Finished { sent_at: record.response().map(|_| record.sent_at()), ..finished })
 }
 
 /// Returns `true` if the outcome of `entry` is the response in `record`.

@@ -32,8 +32,9 @@ use std::time::Duration;
 
 use forebay_core::lanes::DeliveryError;
 use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::journal::timer_outcome;
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
-use forebay_core::model::step::StepCall;
+use forebay_core::model::step::{StepCall, StepKind};
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
@@ -277,9 +278,12 @@ impl Engine {
         assert_eq!(admissions.len(), claims.len(), "expected one result per admission request");
         let mut admitted = Vec::with_capacity(claims.len());
         let now = self.env.clock.monotonic();
-        for (claim, admission) in claims.into_iter().zip(admissions) {
+        for (mut claim, admission) in claims.into_iter().zip(admissions) {
+            if let Admission::Sleep { run, number, .. } = admission {
+                claim.sleep = Some((run, number));
+            }
             match admission {
-                Admission::Admitted { attempt } => {
+                Admission::Admitted { attempt } | Admission::Sleep { attempt, .. } => {
                     self.record_admission(&claim, now);
                     admitted.push(AdmittedClaim { claim, attempt });
                 }
@@ -353,7 +357,7 @@ impl Engine {
         let refused: Vec<MessageId> = requests
             .iter()
             .zip(&admissions)
-            .filter(|(_, admission)| !matches!(admission, Admission::Admitted { .. }))
+            .filter(|(_, admission)| !matches!(admission, Admission::Admitted { .. } | Admission::Sleep { .. }))
             .map(|(request, _)| request.id)
             .collect();
         let entries = self.store.messages().witnessed_entries(lease.shard, &refused).await?;
@@ -447,6 +451,7 @@ impl Engine {
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load };
         let outcome = report.result.outcome();
+        let ended_sleep = claim.sleep.filter(|_| outcome == Outcome::HandedOff);
         let record = OutcomeRecord {
             id: claim.message.id,
             generation: claim.message.generation(),
@@ -457,7 +462,7 @@ impl Engine {
             status: report.result.status(),
             error: report.error(),
             trace: Some(report.trace(elapsed)),
-            step_outcome: report.step_outcome,
+            step_outcome: ended_sleep.map(|_| timer_outcome(StepKind::Sleep)).or(report.step_outcome),
             rejected_with: report.rejected_with,
             ended_at: finished_at,
         };
@@ -476,7 +481,7 @@ impl Engine {
             span,
             _response_permit: report.response_permit,
         };
-        Ended { finished, step, load }
+        Ended { finished, step: step.or(ended_sleep), load }
     }
 
     /// Makes the request, if it may still be sent. Returns `None` if it is a step that was aborted meanwhile.

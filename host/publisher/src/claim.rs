@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use forebay_core::lanes::DeliveryError;
 use forebay_core::model::destination::DeliveryPolicy;
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
@@ -77,6 +77,8 @@ pub(super) struct Claim {
     pub(super) gap: Stopwatch,
     /// Set if it is a write that tests whether its API has recovered.
     pub(super) trial: Option<Ticket>,
+    /// The run and the number of the step, if Publish Admission has found it to be the timer of a sleep.
+    pub(super) sleep: Option<(WorkItemId, u32)>,
     /// What the claim reports when it is dropped.
     pub(super) result: ClaimResult,
     /// See [`Settlement::error`].

@@ -392,6 +392,7 @@ impl Publisher {
                 send_deadline: send_deadline.clone(),
                 claimed_at: now,
                 trial: None,
+                sleep: None,
                 result: ClaimResult::NotAdmitted,
                 error: None,
                 settlements: settlements.clone(),

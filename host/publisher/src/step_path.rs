@@ -9,7 +9,8 @@
 //! uncertain, because it may have been sent.
 //!
 //! Each state that exists in memory is a type in this file, and each arrow is a method. An ordinary message takes the
-//! same path from Queued, but is never offered to a run.
+//! same path from Queued, but is never offered to a run. The timer of a sleep also starts there, and its end is offered
+//! like a response. That saves a resident run the commits that would wake and claim it.
 //!
 //! ```text
 //!  Started ───────────────── the lane grants no permit ─────────────────┐
@@ -213,7 +214,7 @@ impl Admitted {
 /// Ended: the attempt has a response or has failed, and that outcome is only in memory.
 pub(super) struct Ended {
     pub(super) finished: FinishedAttempt,
-    /// The run and the number of the step, or `None` for an ordinary message.
+    /// The run and the number of the step, if it is a request or a sleep.
     pub(super) step: Option<(WorkItemId, u32)>,
     /// What the attempt has shown about the load on its destination.
     pub(super) load: Load,
@@ -228,7 +229,7 @@ impl Ended {
         let Some(recipient) = recipient else { return Some(self) };
         // A failure that has used up the retries is not offered, although it ends the step. The next step could take
         // over its permits, which would report this attempt to the lane as healthy.
-        if self.finished.record.response().is_none() {
+        if self.finished.record.response().is_none() && self.finished.claim.sleep.is_none() {
             return Some(self);
         }
         let FinishedAttempt { claim, lease, record, may_be_recorded, .. } = &mut self.finished;

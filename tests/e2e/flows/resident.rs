@@ -15,11 +15,12 @@ use anyhow::Context;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_store::testing::create_database_url;
+use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_testkit::residency::Residency;
-use forebay_testkit::{apply, local_servers};
+use forebay_testkit::{all_engines, apply, local_servers};
 use forebay_wasm::PackFile;
 use futures_util::future::try_join_all;
 use http::StatusCode;
@@ -270,8 +271,26 @@ async fn loop_is_not_replayed_when_its_responses_arrive_as_its_sleeps_end() -> a
     Ok(())
 }
 
-/// A sequential step of a resident run takes one durable commit, if its lane is idle and on the same host. That commit
-/// contains the previous step's outcome, the new step and its Publish Admission.
+// A resident run goes on from the end of a sleep as from a response, without being woken and claimed.
+#[apply(all_engines)]
+#[tokio::test(flavor = "multi_thread")]
+async fn run_is_not_claimed_after_each_sleep() -> anyhow::Result<()> {
+    const SLEEPS: u32 = 10;
+    let settings = match Backend::current() {
+        Backend::Sqlite => String::new(),
+        _ => format!("[database]\nurl = '{}'\n", create_database_url()),
+    };
+    let env = TestEnv::with_defaults(&settings).await?;
+    let event = env.send("k", json!([{"repeat": {"times": SLEEPS, "op": {"sleep": 1}}}])).await?;
+    assert_eq!(env.results(&event).await?, [SLEEPS.to_string()]);
+    let claims = env.resumptions("scripted", "claim").await?;
+    // On a busy machine, the publisher may take the end of a sleep back.
+    assert!(claims < f64::from(SLEEPS / 2), "{claims}");
+    assert_eq!(env.resumptions("scripted", "replay").await?, 0.0);
+    Ok(())
+}
+
+// STP-10
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sequential_step_takes_three_round_trips() -> anyhow::Result<()> {

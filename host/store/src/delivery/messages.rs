@@ -56,6 +56,15 @@ pub enum Admission {
         /// Attempt number, starting at 1.
         attempt: u32,
     },
+    /// Like `Admitted`, for the timer of a sleep. If the run is resident, its next commit can record the outcome.
+    Sleep {
+        /// Attempt number, starting at 1.
+        attempt: u32,
+        /// The run that sleeps.
+        run: WorkItemId,
+        /// Number of the step.
+        number: u32,
+    },
     /// The message was cancelled, rescheduled or already terminal. Nothing changed; the index must drop its entry.
     Stale,
     /// The caller no longer owns the shard. Nothing changed.
@@ -91,7 +100,7 @@ pub struct OutcomeRecord {
     /// Details for the attempt log. `None` if the attempt is being *recovered*: its host has died or lost track of it,
     /// so the shard's owner records it as uncertain.
     pub trace: Option<AttemptTrace>,
-    /// The outcome passed to the flow, if the destination responded to a step.
+    /// The outcome passed to the flow, if the destination responded to a step or a sleep has ended.
     pub step_outcome: Option<StepOutcome>,
     /// A hash of the credential that the destination has rejected, if another one might have been accepted. Once the
     /// credential is replaced, its hash differs, and the message is retried without waiting for its backoff.

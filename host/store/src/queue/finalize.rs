@@ -337,6 +337,11 @@ impl Plan<'_> {
         if !is_current || outcomes.is_empty() {
             return None;
         }
+        // A cancellation can end a sleep while its timer is firing. That makes the run ready, so a sleep is known to be
+        // outstanding only while its run waits.
+        if row.state == WorkState::Ready && outcomes.iter().any(|outcome| outcome.record.response().is_none()) {
+            return None;
+        }
         // All outcomes are checked before any is recorded, because a refused continuation must change nothing.
         for outcome in outcomes {
             if !self.take_attempt(id, outcome) {
@@ -365,14 +370,11 @@ impl Plan<'_> {
         Some(row)
     }
 
-    /// Returns `true` if `outcome` is a response that ends an outstanding step of the run. A direct attempt is
+    /// Returns `true` if `outcome` is a response or the end of a sleep, for a step of the run. A direct attempt is
     /// taken out of `self.direct` in the process.
     fn take_attempt(&mut self, run: WorkItemId, AttemptOutcome { lease, direct, record }: &AttemptOutcome) -> bool {
-        if record.response().is_none() {
-            return false;
-        }
         match direct {
-            Some(attempt) => attempt.run == run && self.direct.take(attempt, lease),
+            Some(attempt) => attempt.run == run && record.response().is_some() && self.direct.take(attempt, lease),
             None => self.messages.accepts_outcome(run, lease, record),
         }
     }

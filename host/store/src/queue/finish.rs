@@ -72,7 +72,7 @@ pub enum FinishAuthority {
 pub struct Continuation {
     /// The generation of the run's instance.
     pub generation: GenerationNumber,
-    /// At least one, and each has a [response](OutcomeRecord::response).
+    /// At least one. Each has a [response](OutcomeRecord::response), or ends a sleep, which needs a waiting WorkItem.
     pub outcomes: Vec<AttemptOutcome>,
 }
 

@@ -1,8 +1,8 @@
 //! Tests of resident runs whose steps end together. They count the starts of the guest, so 1 means no journal replay.
 
 use forebay_publisher::Answer;
-use forebay_store::AttemptOutcome;
 use forebay_store::testing::pack;
+use forebay_store::{Admission, AttemptOutcome};
 
 use super::*;
 
@@ -25,12 +25,17 @@ impl TestEnv {
 
     /// Fires the timer of a [`BRIEF`] sleep.
     async fn fire(&self, lease: ShardLease, number: u32) {
+        self.record(lease, self.admit_timer(lease, number).await.1).await;
+    }
+
+    /// Admits a timer after [`BRIEF`], and returns the result with the outcome that ends a sleep.
+    async fn admit_timer(&self, lease: ShardLease, number: u32) -> (Admission, OutcomeRecord) {
         let store = &self.harness.store;
         let id = store.journals().steps(self.id, number..number + 1).await.unwrap()[0].message;
         self.harness.clock.advance(BRIEF);
-        store.messages().admit(lease, vec![AdmissionRequest { id, generation: 1 }], self.harness.now()).await.unwrap();
-        let after = AfterAttempt::HandedOff;
-        self.record(lease, OutcomeRecord { after, status: None, step_outcome: None, ..self.response(id) }).await;
+        let requests = vec![AdmissionRequest { id, generation: 1 }];
+        let admissions = store.messages().admit(lease, requests, self.harness.now()).await.unwrap();
+        (admissions[0], OutcomeRecord { after: AfterAttempt::HandedOff, status: None, ..self.response(id) })
     }
 
     /// Offers a response to a run that has just been claimed. The claim executes before the publisher can record it.
@@ -46,7 +51,11 @@ impl TestEnv {
 
     /// Offers a response as the publisher does, and returns whether the run has recorded it.
     async fn offer(&self, number: u32, record: OutcomeRecord) -> bool {
-        let outcome = AttemptOutcome { lease: self.lease, direct: None, record };
+        self.offer_under(self.lease, number, record).await
+    }
+
+    async fn offer_under(&self, lease: ShardLease, number: u32, record: OutcomeRecord) -> bool {
+        let outcome = AttemptOutcome { lease, direct: None, record };
         let (answer, offer) = Answer::new(self.id, number, outcome, HOUR);
         self.residents.offer(answer);
         offer.is_recorded().await
@@ -228,6 +237,53 @@ async fn short_run_stays_in_memory_between_two_sleeps_that_end_together() {
     assert_eq!((env.state().await, env.starts.load(Ordering::Relaxed)), (WorkState::Done, 1));
 }
 
+/// The commit that follows a sleep also ends it, so the run is never claimed again.
+#[tokio::test]
+async fn end_of_a_sleep_shares_the_commit_of_the_next_step() {
+    let env = TestEnv::sequence(vec![sleep(BRIEF); 3], output()).await;
+    let lease = env.timer_lease().await;
+    for number in 0..3 {
+        let (admission, record) = env.admit_timer(lease, number).await;
+        assert_eq!(admission, Admission::Sleep { attempt: 1, run: env.id, number });
+        assert!(env.offer_under(lease, number, record.clone()).await);
+        let step = env.harness.store.journals().steps(env.id, number..number + 1).await.unwrap().remove(0);
+        assert_eq!((step.position(), step.sent_at), (Some(number), None));
+        assert_eq!(step.finished, Some((Ok(StepResponse::ok("")), record.ended_at)));
+        assert_eq!(env.harness.claim_into(&env.executors, 1).await, 0);
+    }
+    assert_eq!((env.state().await, env.starts.load(Ordering::Relaxed)), (WorkState::Done, 1));
+}
+
+/// A run that has been woken may have lost its sleep, so only a claim goes on from its end. That needs no replay.
+#[tokio::test]
+async fn woken_run_leaves_the_end_of_a_sleep_to_the_publisher() {
+    let env = TestEnv::start(|received| match received {
+        0 => (vec![Command::Start(sleep(BRIEF)); 2], None),
+        _ => (Vec::new(), (received == 2).then(output)),
+    })
+    .await;
+    let lease = env.timer_lease().await;
+    env.fire(lease, 0).await;
+    let (_, record) = env.admit_timer(lease, 1).await;
+    assert!(!env.offer_under(lease, 1, record.clone()).await);
+    env.record(lease, record).await;
+    env.settle().await;
+    assert_eq!((env.state().await, env.starts.load(Ordering::Relaxed)), (WorkState::Done, 1));
+}
+
+/// The timer of a wait races its signal, so no run can record it as the end of a sleep.
+#[tokio::test]
+async fn timeout_of_a_wait_is_not_taken_for_a_sleep() {
+    let wait = Operation::Wait { address: address(), timeout: Some(Due::After(BRIEF)) };
+    let env = TestEnv::sequence(vec![wait], output()).await;
+    let lease = env.timer_lease().await;
+    let (admission, record) = env.admit_timer(lease, 0).await;
+    assert_eq!(admission, Admission::Admitted { attempt: 1 });
+    assert!(!env.offer_under(lease, 0, record).await);
+    assert_eq!(env.state().await, WorkState::Waiting);
+}
+
+// CHD-1, STP-11
 #[tokio::test]
 async fn short_run_stays_in_memory_between_the_results_of_its_children() {
     const CHILDREN: u32 = 5;

@@ -221,7 +221,8 @@ fn describe(outcome: StepOutcome) -> String {
 /// Fires the timer of a step as the timeline would, if it has one that is pending.
 pub(super) async fn fire(fixture: &Fixture, lease: ShardLease, id: WorkItemId, number: u32) {
     if let Some(step) = fixture.store.journals().steps(id, number..number + 1).await.unwrap().pop()
-        && admit(fixture, lease, step.message, 1).await == (Admission::Admitted { attempt: 1 })
+        && let Admission::Admitted { attempt: 1 } | Admission::Sleep { attempt: 1, .. } =
+            admit(fixture, lease, step.message, 1).await
     {
         assert!(record(fixture, lease, step.message, 1, AfterAttempt::HandedOff).await);
     }

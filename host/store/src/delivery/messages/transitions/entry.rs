@@ -7,7 +7,7 @@ use forebay_core::model::message::{Lifecycle, MessageState};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::restored::RestoredWork;
-use forebay_core::model::step::{StepError, StepTag};
+use forebay_core::model::step::{StepError, StepKind, StepTag};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::codes::{AWAITING_RELEASE, NOT_RETRIED};
@@ -19,8 +19,8 @@ use crate::delivery::messages::attempts::{self, AttemptTrace};
 use crate::delivery::sharding::ShardId;
 use crate::flows::journal::FinishedStep;
 
-/// `message.step` packs the step's number above three flag bits, so `step >> 3` is that number. `lane_seq` is NULL for
-/// a message whose position in its lane is still its `seq` in the feed.
+/// `message.step` packs the step's number above three flag bits, so `step >> 3` is that number. The flag 4 marks a timer.
+/// `lane_seq` is NULL for a message whose position in its lane is still its `seq` in the feed.
 pub(super) const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
@@ -33,7 +33,12 @@ pub(super) const LOAD: &str = "
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
             WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3))
-        END AS is_aborted
+        END AS is_aborted,
+        CASE WHEN (step & 4) <> 0 THEN (
+            SELECT own.kind FROM step AS own
+            WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3)
+                AND own.message_id = message.id)
+        END AS timed_kind
     FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message";
 
 /// A loaded message row and its pending changes.
@@ -77,6 +82,8 @@ pub(super) struct Entry {
     pub(super) step: Option<(StepTag, WorkItemId)>,
     /// Whether it is a step that its flow has aborted.
     pub(super) is_aborted: bool,
+    /// Whether it is the timer of a sleep.
+    pub(super) is_sleep: bool,
     /// Whether this transaction has found that the request cannot be sent. Never loaded, because the next transition ends
     /// that wait.
     pub(super) is_blocked: bool,
@@ -290,6 +297,7 @@ impl FromRow<Self> for Entry {
             drained_to: None,
             step: Option::zip(row.get("step")?, row.get("work_item_id")?),
             is_aborted: row.get::<Option<bool>>("is_aborted")?.unwrap_or(false),
+            is_sleep: row.get::<Option<StepKind>>("timed_kind")? == Some(StepKind::Sleep),
             is_blocked: false,
             awaits_release: row.get("awaits_release")?,
             created_at: row.get("created_at")?,

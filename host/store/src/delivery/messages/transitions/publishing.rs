@@ -51,7 +51,7 @@ impl MessageSet<'_> {
         self.shards.fence_admission(lease, shared_now)
     }
 
-    /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`.
+    /// Returns `true` if [`Self::record`] would end a step of `work_item` with a response, or as a sleep that is over.
     pub(crate) fn accepts_outcome(
         &mut self,
         work_item: WorkItemId,
@@ -60,7 +60,10 @@ impl MessageSet<'_> {
     ) -> bool {
         self.get_admitted(outcome.id, lease).is_some_and(|entry| {
             let Lifecycle { state, generation, attempt, .. } = entry.lifecycle;
+            let success = if entry.is_sleep { AfterAttempt::HandedOff } else { AfterAttempt::Published };
             (state, generation, attempt) == (MessageState::Publishing, outcome.generation, outcome.attempt)
+                && outcome.after == success
+                && outcome.step_outcome.is_some()
                 && entry.step.is_some_and(|(_, owner)| owner == work_item)
         })
     }
@@ -132,7 +135,10 @@ impl MessageSet<'_> {
         let Some(attempt) = entry.lifecycle.admit(item.generation, now) else { return Admission::Stale };
         entry.admitted_epoch = lease.epoch;
         entry.mark_updated();
-        Admission::Admitted { attempt }
+        match entry.step {
+            Some((tag, run)) if entry.is_sleep => Admission::Sleep { attempt, run, number: tag.number },
+            _ => Admission::Admitted { attempt },
+        }
     }
 
     /// Records the outcomes of attempts. Returns for each whether it was applied.
