@@ -6,7 +6,7 @@
 //!
 //! | It opens with | and closes with |
 //! |---|---|
-//! | A write under `seen/`, or a listing of `gone/` | The read that checks whether another run has overtaken it |
+//! | A write under `seen/`, a read under `page/`, or a listing of `gone/` | The read that checks for a later change |
 //! | A read of `clear` | The deletion of the whole prefix |
 
 use forebay_core::model::pack::Manifest;
@@ -48,7 +48,7 @@ impl OpenSyncs {
             && manifest.has_flow(&event.route)
             && matches!(
                 serde_json::from_slice(&event.body),
-                Ok(Some(RoundInput { sync: Some(Position { phase: "count" | "mark" }) }))
+                Ok(Some(RoundInput { sync: Some(Position { phase: "compare" | "count" | "mark" }) }))
             );
         Self { open: Vec::new(), lists_rows }
     }
@@ -57,7 +57,8 @@ impl OpenSyncs {
     pub(super) fn uses_records(&self, step: &Step) -> bool {
         let is_entry = |key: &str| {
             split(key).is_some_and(|(_, rest)| {
-                matches!(rest.split_once('/').map_or(rest, |(kind, _)| kind), "seen" | "gone" | "past" | "clear" | "")
+                let kind = rest.split_once('/').map_or(rest, |(kind, _)| kind);
+                matches!(kind, "seen" | "gone" | "past" | "page" | "seal" | "clear" | "")
             })
         };
         let is_rows = |name: &str| {
@@ -92,6 +93,7 @@ impl OpenSyncs {
                     self.close(name);
                     self.open(name, SyncPurpose::Clear);
                 }
+                Some((name, rest)) if rest.starts_with("page/") => self.open(name, SyncPurpose::Update),
                 Some((name, _)) => self.close(name),
                 None => {}
             },
@@ -147,6 +149,8 @@ mod tests {
             (get("sync:a/seen/1"), None),
             (Step::ListRecords(range("sync:a/gone/")), Some(SyncPurpose::Update)),
             (get("sync:a/seen/1"), None),
+            (get("sync:a/page/1"), Some(SyncPurpose::Update)),
+            (get("sync:a/seen/"), None),
             (write("sync:a/gone/1"), None),
             (get("sync:a/clear"), Some(SyncPurpose::Clear)),
             (write("sync:a/seen/1"), Some(SyncPurpose::Clear)),

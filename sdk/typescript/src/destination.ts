@@ -158,7 +158,12 @@ export class Destination {
 function toRow(row: any): unknown {
   if (typeof row?.toJSON === "function") row = row.toJSON();
   if (typeof row !== "object" || row === null || Array.isArray(row)) return row;
-  return Object.fromEntries(Object.entries(row).map(([name, value]) => [name, toParameter(value)]));
+  const parameters = { ...row };
+  for (const name in parameters) {
+    const value = parameters[name];
+    if (typeof value !== "string") parameters[name] = toParameter(value);
+  }
+  return parameters;
 }
 
 /**

@@ -14,8 +14,7 @@ import { type Key, codec, decodeJson, encodeJson, toKey } from "./text.js";
 
 /** The host's limits. */
 const CALL_RECORDS_MAX = 1_000;
-/** @internal */
-export const KEY_BYTES_MAX = 512;
+const KEY_BYTES_MAX = 512;
 /** @internal */
 export const VALUE_BYTES_MAX = 256 * 1024;
 /** Fewer records than this are deleted without a confirmation, unless none would be left. */
@@ -218,11 +217,15 @@ export function isMassDeletion({ found, missing }: Tally): boolean {
   return found === 0 ? missing > 1 : missing >= Math.max(found, MASS_DELETION_RECORDS_MIN);
 }
 
+/** @internal */
+export function isTooLong(key: string): boolean {
+  // A UTF-16 code unit takes at most three bytes.
+  return key.length * 3 > KEY_BYTES_MAX && codec.encode(key).length > KEY_BYTES_MAX;
+}
+
 function toRecordKey(key: Key): string {
   const text = toKey(key);
-  // A UTF-16 code unit takes at most three bytes.
-  const isLong = text.length * 3 > KEY_BYTES_MAX && codec.encode(text).length > KEY_BYTES_MAX;
-  if (text === "" || isLong || text.includes("\0")) {
+  if (text === "" || isTooLong(text) || text.includes("\0")) {
     throw Failure.reject(`the key of a record must have 1 to ${KEY_BYTES_MAX} bytes, and no U+0000`);
   }
   return text;

@@ -9,21 +9,21 @@
 // - `sync:NAME/past/KEY` has those of a deletion that rounds no longer revisit. It stays, because a webhook can be
 //   arbitrarily late. It counts only for webhooks, and only while the key has no other entry.
 //
-// A round finds the keys that the provider has dropped by mark and sweep. The host notes every write of a record, even
-// one of identical bytes. After its first listing, the round has the host delete the `seen` entries that nobody has
-// written since the round began. A row that is left without a `seen` entry is *missing*. If another listing does not
-// bring it back, the round records its deletion.
+// Every change also writes the sync's *revision*, a record whose version shows in one read whether any key has changed.
+// It is `sync:NAME/seen/`, the entry of the empty key, which no row can have. An SDK that does not keep it up to date
+// therefore sweeps it away in its first round, and nothing relies on it afterwards.
 //
-// The records' *change feed* is the API through which an application follows changes to them. It omits identical
-// writes, so a round that finds nothing new takes care to leave the entries' bytes as they are.
+// A run records a change, changes the table, and then checks that no other run has recorded a change meanwhile. If one
+// has, it writes the current row and checks again, so the last statement for a key is always the right one.
 //
-// The host recognizes a sync's statements by the steps on entries around them (host/wasm/src/syncs.rs).
+// The host recognizes a sync's statements by the steps on entries around them (host/wasm/src/syncs.rs). It refuses
+// to store a `seen` entry from the moment that the connection begins to disconnect, so nothing can follow its `clear`.
 //
-// sync.ts calls this. See docs/design/sync.md.
+// sync.ts calls this for webhooks, and sync-listing.ts for the pages of a round.
 
 import type { Context } from "./context.js";
 import { Failure, StepError, unwrapFailure } from "./failure.js";
-import { KEY_BYTES_MAX, type RecordWrite, type StoredRecord, VALUE_BYTES_MAX } from "./records.js";
+import { type RecordWrite, type StoredRecord, VALUE_BYTES_MAX, isTooLong } from "./records.js";
 import type { SkippedRecord, SyncDefinition, SyncVersion } from "./sync.js";
 import { codec, encodeJson, toKey } from "./text.js";
 
@@ -34,6 +34,8 @@ import { codec, encodeJson, toKey } from "./text.js";
  */
 export const BATCH_KEYS_MAX = 250;
 const BATCH_BYTES_MAX = 1024 * 1024;
+/** The keys of a batch must fit in one record, even if JSON takes six bytes for each character. */
+const BATCH_KEY_CHARACTERS_MAX = 40_000;
 /**
  * A row is encoded and parsed again as part of a batch, where an exhausted stack would fail all of its rows. This bound
  * leaves room for that, and for what surrounds the row within the 127 levels that the host parses.
@@ -80,11 +82,15 @@ export interface Change<Row> extends Entry {
   kind: "listed" | "missing" | "edited" | "deleted";
   /** Absent for a deletion. A listed record whose row is unusable has none either, but must still be marked as seen. */
   row?: Row;
-  bytes?: number;
+  /** The row's JSON. Its `digest` is computed only when needed. */
+  json?: Uint8Array;
 }
 
 /** What the table should have for a key. Without a row, that is nothing. */
-type Target<Row> = Pick<Change<Row>, "key" | "row" | "digest">;
+type Target<Row> = Pick<Change<Row>, "key" | "row" | "json" | "digest">;
+
+/** What a write of changes is conditional on: the entries of each key, or the revision of the whole sync. */
+type Guard = "entries" | "revision";
 
 /** @internal */
 export class Table<T, Row extends object> {
@@ -93,6 +99,10 @@ export class Table<T, Row extends object> {
   readonly seen: string;
   readonly gone: string;
   readonly past: string;
+  /** The key of the revision, and those of sync-listing.ts. */
+  readonly revision: string;
+  readonly seal: string;
+  readonly summaries: string;
   readonly skipped: SkippedRecord[] = [];
   readonly #ctx: Context;
   readonly #definition: SyncDefinition<T, Row, any>;
@@ -104,6 +114,9 @@ export class Table<T, Row extends object> {
     this.seen = `sync:${definition.name}/seen/`;
     this.gone = `sync:${definition.name}/gone/`;
     this.past = `sync:${definition.name}/past/`;
+    this.revision = this.seen;
+    this.seal = `sync:${definition.name}/seal`;
+    this.summaries = `sync:${definition.name}/page/`;
   }
 
   /** Returns the key that `read` gives, or reports why it is unusable. */
@@ -115,7 +128,7 @@ export class Table<T, Row extends object> {
       return this.#skip(null, describe(error));
     }
     if (key === "" || key.includes("\0")) return this.#skip(key, "its key is empty or has U+0000");
-    if (codec.encode(this.seen + key).length > KEY_BYTES_MAX) return this.#skip(key, "its key is too long");
+    if (isTooLong(this.seen + key)) return this.#skip(key, "its key is too long");
     return key;
   }
 
@@ -125,26 +138,19 @@ export class Table<T, Row extends object> {
     if (key === undefined) return undefined;
     try {
       const version = toVersion(this.#definition.version(record));
-      // JSON would drop the properties that are undefined, and a row that is read back would then lack parameters.
-      const columns = Object.entries(this.#definition.row(record)).map(([name, value]) => [name, value ?? null]);
-      const row = Object.fromEntries(columns);
-      if (isDeeper(row, ROW_LEVELS_MAX)) {
-        throw Failure.reject(`its row is nested more than ${ROW_LEVELS_MAX} levels deep`);
-      }
+      const row = toRow(this.#definition.row(record));
       const json = encodeJson(row, "row");
       if (json.length > VALUE_BYTES_MAX) throw Failure.reject(`its row exceeds ${VALUE_BYTES_MAX} bytes`);
-      return { key, kind, at, version, row, digest: codec.fingerprint(json), bytes: json.length };
+      return { key, kind, at, version, row, json };
     } catch (error) {
       this.#skip(key, describe(error));
       return kind === "listed" ? { key, kind, at } : undefined;
     }
   }
 
-  /** Applies those of the changes that are not out of date, and returns how many the table has accepted. */
-  async apply(changes: Change<Row>[]): Promise<number> {
-    let count = 0;
-    for (const batch of toBatches(changes)) count += (await this.write(await this.record(batch))).size;
-    return count;
+  /** Applies a webhook's change, unless it is out of date. */
+  async apply(change: Change<Row>): Promise<void> {
+    await this.write(await this.record([change]));
   }
 
   /** Stores those of the changes that are not out of date in the records, and returns them. */
@@ -152,24 +158,8 @@ export class Table<T, Row extends object> {
     const ofWebhooks = changes.filter(({ kind }) => kind === "edited" || kind === "deleted");
     const pastKeys = ofWebhooks.map(({ key }) => this.past + key);
     for (let attempt = 0; attempt < ATTEMPTS_MAX; attempt++) {
-      const entries = await this.#readEntries(changes, pastKeys);
-      const winners: Change<Row>[] = [];
-      const writes: RecordWrite[] = [];
-      for (const change of changes) {
-        const seen = entries.get(this.seen + change.key);
-        const gone = entries.get(this.gone + change.key);
-        const past = seen ? undefined : entries.get(this.past + change.key);
-        const deletion = (gone ?? past)?.value;
-        if (wins(change, seen?.value, deletion)) {
-          winners.push(change);
-          writes.push(...this.#writesOf(change, seen, gone?.version, deletion));
-        } else if (change.kind === "listed" && !gone) {
-          // The provider still has the key. Write its entry again, or the round would take it for missing.
-          writes.push({ key: this.seen + change.key, value: seen?.value ?? { at: 0 }, version: seen?.version ?? 0 });
-          writes.push({ key: this.gone + change.key, delete: true, version: 0 });
-        }
-      }
-      if (await this.tryWrite(writes)) return winners;
+      const { winners, writes } = this.decide(changes, await this.readEntries(changes, pastKeys), "entries");
+      if (writes.length === 0 || (await this.tryWrite([...writes, this.revise()]))) return winners;
       if (changes.length > 1) {
         // Split the batch, so that a key that changes all the time does not hold up the others.
         const [first, second] = halve(changes);
@@ -179,27 +169,71 @@ export class Table<T, Row extends object> {
     throw Failure.reject(`other runs have changed a record of the sync ${ATTEMPTS_MAX} times while this one tried to`);
   }
 
-  /** Writes records, and returns `false` if one of them has another version than required. */
-  async tryWrite(writes: RecordWrite[]): Promise<boolean> {
+  /** Returns those of the changes that are not out of date, and the writes that store them. */
+  decide(changes: Change<Row>[], entries: Map<string, StoredRecord<Entry>>, guard: Guard) {
+    const winners: Change<Row>[] = [];
+    const writes: RecordWrite[] = [];
+    for (const change of changes) {
+      const { key, kind, row, version, at } = change;
+      const seen = entries.get(this.seen + key);
+      const gone = entries.get(this.gone + key);
+      const deletion = (gone ?? (seen || kind === "listed" ? undefined : entries.get(this.past + key)))?.value;
+      let entry: Entry;
+      if (!wins(change, seen?.value, deletion)) {
+        if (kind !== "listed" || seen || gone) continue;
+        // The provider still has the key. Without an entry, the round would take its row for missing.
+        entry = { at: 0 };
+      } else if (row) {
+        winners.push(change);
+        entry = { version, at, digest: digestOf(change) };
+        const isKnown = seen && !gone && seen.value.digest === entry.digest && seen.value.version === version;
+        if (kind === "listed" && isKnown) continue;
+        writes.push({ key: this.rows + key, value: row });
+      } else {
+        winners.push(change);
+        writes.push(
+          { key: this.rows + key, delete: true },
+          { key: this.seen + key, delete: true, version: seen?.version ?? 0 },
+          { key: this.gone + key, value: mergeDeletions(change, deletion), version: gone?.version ?? 0 },
+        );
+        continue;
+      }
+      writes.push({ key: this.seen + key, value: entry, version: seen?.version ?? 0 });
+      if (gone || guard === "entries") writes.push({ key: this.gone + key, delete: true, version: gone?.version ?? 0 });
+    }
+    return { winners, writes };
+  }
+
+  /** Returns the write of the revision, which is conditional if it has a `version`. */
+  revise(version?: number): RecordWrite {
+    return { key: this.revision, value: { at: 0 }, version };
+  }
+
+  /** Writes records and returns their version, or `undefined` if one of them has another version than required. */
+  async tryWrite(writes: RecordWrite[]): Promise<number | undefined> {
     try {
-      await this.#ctx.records.write(writes);
-      return true;
+      return await this.#ctx.records.write(writes);
     } catch (error) {
-      if (error instanceof StepError && error.code === "conflict") return false;
+      if (error instanceof StepError && error.code === "conflict") return undefined;
       throw error;
     }
   }
 
-  /** Saves and deletes rows until they agree with the records, and returns the keys that the table has accepted. */
-  async write(targets: Target<Row>[]): Promise<Set<string>> {
+  /**
+   * Saves and deletes rows until they agree with the records, and returns the keys that the table has accepted.
+   *
+   * `revision` is a version of the revision at which the targets were current. While it stays, no entry is read.
+   */
+  async write(targets: Target<Row>[], revision?: number): Promise<Set<string>> {
     const accepted = new Set(targets.map(({ key }) => key));
     const refusals = new Map<string, string>();
     for (let attempt = 0; attempt < ATTEMPTS_MAX && targets.length > 0; attempt++) {
-      for (const { key } of targets) refusals.delete(key);
+      if (refusals.size > 0) for (const { key } of targets) refusals.delete(key);
       await this.#send(targets.filter(({ row }) => !row), refusals);
       await this.#send(targets.filter(({ row }) => row), refusals);
       // Another run may have recorded a change and written its row meanwhile, which this one has just overwritten.
-      targets = await this.#findOvertaken(targets);
+      const isCurrent = revision && revision === (await this.#ctx.records.get(this.revision))?.version;
+      targets = isCurrent ? [] : await this.#findOvertaken(targets);
     }
     for (const { key } of targets) refusals.set(key, "it changes faster than it can be saved");
     for (const [key, reason] of refusals) {
@@ -209,23 +243,11 @@ export class Table<T, Row extends object> {
     return accepted;
   }
 
-  #writesOf(change: Change<Row>, seen?: StoredRecord<Entry>, goneVersion = 0, deletion?: Entry): RecordWrite[] {
-    const { key, kind, row, digest } = change;
-    let { version, at } = change;
-    const seenWrite = { key: this.seen + key, version: seen?.version ?? 0 };
-    const goneWrite = { key: this.gone + key, version: goneVersion };
-    if (!row) {
-      // A repeated deletion must not weaken the first. One without a version blocks every later webhook, so it stays
-      // without one.
-      if (deletion && deletion.version === undefined) version = undefined;
-      at = Math.max(at, deletion?.at ?? at);
-      const value = { version, at };
-      return [{ key: this.rows + key, delete: true }, { ...seenWrite, delete: true }, { ...goneWrite, value }];
-    }
-    // A round that finds nothing new writes the same bytes, and so adds nothing to the records' change feed.
-    if (kind === "listed" && seen && seen.value.digest === digest && seen.value.version === version) at = seen.value.at;
-    const value = { version, at, digest };
-    return [{ key: this.rows + key, value: row }, { ...seenWrite, value }, { ...goneWrite, delete: true }];
+  /** Reads the records `others`, and the `seen` and `gone` entries of the targets. */
+  readEntries(targets: Target<Row>[], others: string[] = []): Promise<Map<string, StoredRecord<any>>> {
+    const keys = [...others];
+    for (const { key } of targets) keys.push(this.seen + key, this.gone + key);
+    return this.#ctx.records.getMany(keys);
   }
 
   /** Sends either saves or deletions. A refused call has changed nothing, so its halves are tried on their own. */
@@ -244,26 +266,24 @@ export class Table<T, Row extends object> {
 
   /** Returns the current targets of the keys whose records no longer agree with `written`. */
   async #findOvertaken(written: Target<Row>[]): Promise<Target<Row>[]> {
-    const entries = await this.#readEntries(written);
+    const entries = await this.readEntries(written);
     const targets: Target<Row>[] = [];
-    for (const { key, row, digest } of written) {
-      const current = entries.get(this.seen + key)?.value.digest;
+    for (const target of written) {
+      const { key, row } = target;
+      const seen: Entry | undefined = entries.get(this.seen + key)?.value;
       if (entries.has(this.gone + key)) {
         if (row) targets.push({ key });
-      } else if (current !== undefined && current !== digest) {
+      } else if (seen ? seen.digest !== undefined && seen.digest !== digestOf(target) : row) {
         // One at a time, because several rows can exceed the size of a response.
         const found = await this.#ctx.records.getMany<any>([this.rows + key, this.seen + key, this.gone + key]);
         const stored = found.get(this.rows + key);
-        if (stored) targets.push({ key, row: stored.value, digest: found.get(this.seen + key)?.value.digest });
-        else if (found.has(this.gone + key)) targets.push({ key });
+        const entry = found.get(this.seen + key);
+        // Without any record, the key has been cleared. A row without an entry has only been missed by a round.
+        if (!stored) targets.push({ key });
+        else if (entry) targets.push({ key, row: stored.value, digest: entry.value.digest });
       }
     }
     return targets;
-  }
-
-  #readEntries(targets: Target<Row>[], others: string[] = []): Promise<Map<string, StoredRecord<Entry>>> {
-    const keys = targets.flatMap(({ key }) => [this.seen + key, this.gone + key]);
-    return this.#ctx.records.getMany<Entry>([...keys, ...others]);
   }
 
   #skip(fullKey: string | null, fullReason: string): undefined {
@@ -303,6 +323,31 @@ function wins({ kind, row, version, at }: Change<unknown>, seen?: Entry, gone?: 
   }
 }
 
+/** A repeated deletion must not weaken the first. One without a version blocks every later webhook, so it stays so. */
+function mergeDeletions({ version, at }: Entry, earlier?: Entry): Entry {
+  if (!earlier) return { version, at };
+  return { version: earlier.version === undefined ? undefined : version, at: Math.max(at, earlier.at) };
+}
+
+function digestOf(target: Target<unknown>): string | undefined {
+  return (target.digest ??= target.json && codec.fingerprint(target.json));
+}
+
+/** Copies what `row` has returned. JSON would drop `undefined`, and a row that is read back would lack parameters. */
+function toRow<Row extends object>(columns: Row): Row {
+  if (columns == null) throw Failure.reject("its row is not an object");
+  const row: any = { ...columns };
+  for (const name in row) {
+    const value = row[name];
+    if (value === undefined) {
+      row[name] = null;
+    } else if (typeof value === "object" && isDeeper(value, ROW_LEVELS_MAX - 1)) {
+      throw Failure.reject(`its row is nested more than ${ROW_LEVELS_MAX} levels deep`);
+    }
+  }
+  return row;
+}
+
 /** An unknown version is neither older nor newer than any other. */
 function compare(left: Entry["version"], right: Entry["version"]): number {
   if (left === undefined || right === undefined) return 0;
@@ -321,12 +366,16 @@ export function toVersion(version: SyncVersion): Entry["version"] {
   let number = NaN;
   if (typeof version === "number" || version instanceof Date) number = Number(version);
   else if (typeof version !== "string") throw unusableVersion();
+  else if (isPlainTime(version)) number = Date.parse(version);
   else if (/^\d{1,40}$/.test(version)) return toVersion(BigInt(version));
   else if (/^\d+\.\d+$/.test(version)) number = Number(version);
   else if (/^\d{4}-\d\d-\d\d/.test(version)) number = parseTime(version);
   if (!Number.isFinite(number)) throw unusableVersion();
   return number;
 }
+
+/** Recognizes the usual times without a regular expression, which would take longer than all else about a record. */
+const isPlainTime = (text: string) => text.length <= 24 && text[4] === "-" && text[7] === "-" && text[10] === "T";
 
 const unusableVersion = () => Failure.reject("a version must be a finite number, a valid date or ISO 8601 text");
 
@@ -342,23 +391,29 @@ function parseTime(text: string): number {
  *
  * Only a page of a round can have a key twice, since a webhook brings a single change. A change without a row is then
  * never a deletion, but a listed record whose row is unusable, so any usable copy is preferred whatever its version.
+ *
+ * @internal
  */
-function toBatches<Row>(changes: Change<Row>[]): Change<Row>[][] {
+export function toBatches<Row>(changes: Change<Row>[]): Change<Row>[][] {
   const newest = new Map<string, Change<Row>>();
   for (const change of changes) {
     const other = newest.get(change.key);
     if (!other?.row || (change.row && compare(change.version, other.version) >= 0)) newest.set(change.key, change);
   }
   const batches: Change<Row>[][] = [];
+  let last: Change<Row>[] | undefined;
   let bytes = 0;
+  let characters = 0;
   for (const change of newest.values()) {
-    bytes += change.bytes ?? 0;
-    const last = batches.at(-1);
-    if (last && last.length < BATCH_KEYS_MAX && bytes <= BATCH_BYTES_MAX) {
+    const size = change.json?.length ?? 0;
+    bytes += size;
+    characters += change.key.length;
+    if (last && last.length < BATCH_KEYS_MAX && bytes <= BATCH_BYTES_MAX && characters <= BATCH_KEY_CHARACTERS_MAX) {
       last.push(change);
     } else {
-      batches.push([change]);
-      bytes = change.bytes ?? 0;
+      batches.push((last = [change]));
+      bytes = size;
+      characters = change.key.length;
     }
   }
   return batches;

@@ -3,17 +3,19 @@
 // Changes come from webhooks and from *rounds*. A round saves everything that the provider lists, and deletes the rows
 // of everything else. Each execution of its flow deals with one page, and passes its `Position` to the next.
 //
-// Deletions are found by mark and sweep. Saving a key writes its `seen` *entry*, a record in the host's key-value store
-// (see sync-table.ts). After the first *pass* over all pages, the entries that have not been written are swept, and a
-// row without one is *missing*. Pages can shift while they are read, so missing rows are deleted only once another pass
-// has found none of them.
+// After its first *pass* over all pages, a round usually knows that no row has been deleted (see sync-listing.ts).
+// Otherwise it finds out which by mark and sweep. It writes the `seen` *entry* of each listed key, a record in the
+// host's key-value store (see sync-table.ts), and has the host delete the entries that nobody has written since the
+// round began. A row without one is *missing*. Pages can shift while they are read, so missing rows are deleted only
+// once another pass has found none of them.
 //
-// sdk/rust/src/sync.rs does the same. See docs/design/sync.md.
+// sdk/rust/src/sync.rs keeps the same rows and entries, but marks and sweeps in every round.
 
 import { ambient } from "./ambient.js";
 import type { Context } from "./context.js";
 import { Failure } from "./failure.js";
 import { type RecordWrite, Records, isMassDeletion } from "./records.js";
+import { Listing, type ListingState, type Summary, addKeys } from "./sync-listing.js";
 import { BATCH_KEYS_MAX, type Entry, Table, toVersion } from "./sync-table.js";
 import { type Key, codec, encodeJson } from "./text.js";
 
@@ -27,6 +29,9 @@ const EMPTY_PAGES_MAX = 1_000;
 const DELETION_LIFETIME_MS = 7 * 86_400_000;
 /** Begins the dedup keys of the flows that connect and disconnect, which cannot continue as new executions. */
 const CONNECTION_KEY_PREFIX = "forebay:connection:";
+/** How many rows one execution compares, and how many summaries of batches it marks. */
+const COMPARED_ROWS_MAX = 1_000;
+const MARKED_SUMMARIES_MAX = 10;
 const REPORTED_RECORDS_MAX = 100;
 /** If this many records are skipped and none is saved, the round fails, because the pack is probably at fault. */
 const SUSPECT_SKIPS_MIN = 10;
@@ -150,6 +155,10 @@ interface Pass {
   /** How many of the stored rows the round has and has not seen. */
   found: number;
   missing: number;
+  /** Only a pass that begins with its round can rely on the seal, or seal. */
+  listing?: ListingState;
+  /** The checksum of the stored rows that have been compared. */
+  checksum?: number;
 }
 
 /** The state of a round, which each execution passes to the next. */
@@ -158,8 +167,11 @@ interface Position {
   round: number;
   /** When the round began. All of its changes get this time, by which they are ordered with those of webhooks. */
   at: number;
-  /** Lists pages, counts the missing rows, records that those are gone, and deletes all rows that are gone. */
-  phase: "list" | "count" | "mark" | "delete" | "end";
+  /**
+   * Lists pages, compares their keys with those of the rows, sweeps the entries of the others, counts the missing rows,
+   * records that those are gone, and deletes all rows that are gone.
+   */
+  phase: "list" | "compare" | "sweep" | "count" | "mark" | "delete" | "end";
   /** The last key that a phase after `list` has dealt with. */
   after?: string;
   pass: Pass;
@@ -193,23 +205,27 @@ export function sync<T, Row extends object = object, Cursor = unknown>(
     async save(ctx, record) {
       const table = new Table(ctx, definition);
       const change = table.read(record, "edited", ctx.event.receivedAt);
-      if (change) await table.apply([change]);
+      if (change) await table.apply(change);
       return noteSkipped(ctx, table.skipped);
     },
     async delete(ctx, id, version) {
       const table = new Table(ctx, definition);
       const key = table.readKey(() => id);
-      if (key) await table.apply([{ key, kind: "deleted", version: toVersion(version), at: ctx.event.receivedAt }]);
+      if (key) await table.apply({ key, kind: "deleted", version: toVersion(version), at: ctx.event.receivedAt });
       return noteSkipped(ctx, table.skipped);
     },
     clear: (ctx) => clear(ctx, definition),
   };
 }
 
-/** Each page of rows leaves the table before its records do, so a run that fails can simply be started again. */
+/**
+ * Records the deletion of each page of rows before it changes the table, so that a run which is saving one of them
+ * notices, and deletes it again. The `gone` entries stay until the table has followed, so a run that fails can simply
+ * be started again.
+ */
 async function clear<T, Row extends object>(ctx: Context, definition: SyncDefinition<T, Row, any>): Promise<void> {
   const { event, records } = ctx;
-  const { rows, seen, gone } = new Table(ctx, definition);
+  const { rows, seen, gone, revision } = new Table(ctx, definition);
   const entries = `sync:${definition.name}/`;
   // No such record exists. Reading it tells the host what the statements that follow are for.
   await records.get(`${entries}clear`);
@@ -219,9 +235,17 @@ async function clear<T, Row extends object>(ctx: Context, definition: SyncDefini
     for (;;) {
       const page = await records.list({ prefix, limit: BATCH_KEYS_MAX });
       const keys = page.records.map(({ key }) => key.slice(prefix.length));
-      if (keys.length > 0) await definition.delete(ctx, [...keys]);
-      const recordKeys = keys.flatMap((key) => [rows + key, seen + key, gone + key]);
-      await records.write(recordKeys.map((key) => ({ key, delete: true })));
+      if (keys.length === 0) break;
+      if (prefix === rows) {
+        const value: Entry = { at: event.receivedAt };
+        const writes: RecordWrite[] = keys.map((key) => ({ key: gone + key, value }));
+        for (const key of [revision, ...keys.flatMap((key) => [rows + key, seen + key])]) {
+          writes.push({ key, delete: true });
+        }
+        await records.write(writes);
+      }
+      await definition.delete(ctx, [...keys]);
+      await records.write(keys.map((key) => ({ key: gone + key, delete: true })));
       if (page.next === undefined) break;
       if (canContinue) return ctx.continueAs(event.route, event.body.length > 0 ? event.json() : null);
     }
@@ -237,12 +261,15 @@ function readInput({ event }: Context): { sync?: Position; confirm_deletions?: u
 
 async function beginRound(ctx: Context): Promise<Position> {
   const round = await ctx.records.beginRound();
+  const listing = { batches: 0, checksum: 0, isUnchanged: true, maySeal: true };
   // A webhook of the same millisecond counts as later.
-  return { round, at: Date.now() - 1, phase: "list", pass: newPass(), passes: 1, report: newReport() };
+  return { round, at: Date.now() - 1, phase: "list", pass: { ...newPass(), listing }, passes: 1, report: newReport() };
 }
 
 const newPass = (): Pass => ({ pages: 0, listed: 0, stalled: 0, found: 0, missing: 0 });
 const newReport = (): SyncReport => ({ saved: 0, deleted: 0, skipped: 0, reasons: [], complete: true });
+/** Only a pass with as many records as the provider's total is evidence that a row is gone. */
+const isWhole = ({ listed, total }: Pass) => listed >= (total ?? 0);
 const fingerprint = (value: unknown) => codec.fingerprint(encodeJson(value, "cursor"));
 
 function progressOf({ pass, passes, report }: Position): SyncProgress {
@@ -271,18 +298,23 @@ class Round<T, Row extends object> {
   readonly #definition: SyncDefinition<T, Row, any>;
   readonly #position: Position;
   readonly #table: Table<T, Row>;
+  readonly #listing: Listing<T, Row>;
 
   constructor(ctx: Context, definition: SyncDefinition<T, Row, any>, position: Position) {
     this.#ctx = ctx;
     this.#definition = definition;
     this.#position = position;
     this.#table = new Table(ctx, definition);
+    position.pass.listing ??= { batches: 0, checksum: 0, isUnchanged: false, maySeal: false };
+    this.#listing = new Listing(ctx, this.#table, position.pass.listing);
   }
 
   /** Deals with one page of the current phase. `confirmed` is the input's `confirm_deletions`. */
   async advance(confirmed: number): Promise<void> {
     const { phase, report } = this.#position;
     if (phase === "list") await this.#list();
+    else if (phase === "compare") await this.#compare();
+    else if (phase === "sweep") await this.#sweep();
     else if (phase === "count") await this.#count(confirmed);
     else if (phase === "mark") await this.#mark();
     else await this.#delete();
@@ -291,7 +323,7 @@ class Round<T, Row extends object> {
   }
 
   async #list(): Promise<void> {
-    const { round, at, pass, passes, report } = this.#position;
+    const { at, pass, passes, report } = this.#position;
     const { records, next, total } = await this.#definition.page(this.#ctx, pass.cursor);
     if (!Array.isArray(records)) throw Failure.reject("the `records` of a page must be an array");
     // Some providers give a total of 0 beyond the last page, or none.
@@ -302,23 +334,53 @@ class Round<T, Row extends object> {
       }
       pass.total = Math.min(total, pass.total ?? Infinity);
     }
-    const changes = records.flatMap((record) => this.#table.read(record, "listed", at) ?? []);
-    report.saved += await this.#table.apply(changes);
+    const changes = records.map((record) => this.#table.read(record, "listed", at)).filter((change) => !!change);
+    report.saved += await this.#listing.apply(changes);
 
     pass.pages += 1;
     pass.listed += records.length;
     if (this.#table.skipped.some(({ key }) => !key)) this.#position.hasKeyless = true;
     if (next != null && next !== false && next !== "") return turnPage(pass, next, changes.map(({ key }) => key));
+    if (await this.#listing.finish()) this.#keepRows();
+    else this.#position.phase = passes === 1 ? "compare" : "count";
+  }
+
+  /** Adds the next page of rows to their checksum, and after the last one compares that with the listing's. */
+  async #compare(): Promise<void> {
+    const position = this.#position;
+    const { pass } = position;
+    pass.checksum = addKeys(pass.checksum ?? 0, await this.#nextKeys(COMPARED_ROWS_MAX));
+    if (position.after !== undefined) return;
+    if (pass.checksum !== pass.listing!.checksum) return void (position.phase = "sweep");
+    await this.#listing.seal();
+    this.#keepRows();
+  }
+
+  /** Marks the keys of the next summaries, and after the last ones sweeps the other keys' entries. */
+  async #sweep(): Promise<void> {
+    const { records } = this.#ctx;
+    const position = this.#position;
+    const summaries = await this.#nextRecords<Summary>(this.#table.summaries, MARKED_SUMMARIES_MAX);
+    for (const { value } of summaries) await this.#listing.mark(value);
+    if (position.after !== undefined) return;
+    await records.write([this.#table.revise()]);
     // This removes only entries. The rows without one are the missing ones, even if this round goes no further.
-    if (passes === 1) await this.#ctx.records.sweep(this.#table.seen, round, { confirmDeletions: Infinity });
-    this.#position.phase = "count";
+    await records.sweep(this.#table.seen, position.round, { confirmDeletions: Infinity });
+    position.phase = "count";
+  }
+
+  /** Ends the search for missing rows, and deletes none of those that it has found. */
+  #keepRows(): void {
+    const { pass, report } = this.#position;
+    report.complete = isWhole(pass) && pass.missing === 0;
+    if (!report.complete) console.warn("the listings are short or disagree: missing rows are kept");
+    this.#position.phase = "delete";
   }
 
   /**
    * Counts the missing rows of the next page, and after the last one decides whether to delete them or to list again.
    *
-   * A pass is whole if it has as many records as the provider's total. Only a whole pass is evidence that a row is
-   * gone. An unchanged count of missing rows shows that this pass has found none of them.
+   * An unchanged count of missing rows shows that this pass has found none of them.
    */
   async #count(confirmed: number): Promise<void> {
     const position = this.#position;
@@ -329,11 +391,10 @@ class Round<T, Row extends object> {
     if (position.after !== undefined) return;
 
     // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
-    const isWhole = pass.listed >= (pass.total ?? 0);
     const isLast = position.passes >= PASSES_MAX;
     // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last pass
     // does without that, because the provider's total may count the duplicates.
-    const isAgreed = isWhole && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
+    const isAgreed = isWhole(pass) && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
     if (isAgreed && (position.hasKeyless || isMassDeletion(pass)) && pass.missing > confirmed) {
       position.report.complete = false;
       position.report.unconfirmed = pass.missing;
@@ -344,11 +405,9 @@ class Round<T, Row extends object> {
     } else if (isAgreed) {
       position.phase = "mark";
     } else if (pass.missing === 0 || isLast) {
-      position.report.complete = isWhole && pass.missing === 0;
-      if (!position.report.complete) console.warn("the listings are short or disagree: missing rows are kept");
-      position.phase = "delete";
+      this.#keepRows();
     } else {
-      position.missing = isWhole ? pass.missing : undefined;
+      position.missing = isWhole(pass) ? pass.missing : undefined;
       position.pass = newPass();
       position.passes += 1;
       position.report = newReport();
@@ -391,15 +450,20 @@ class Round<T, Row extends object> {
 
   /** Looks through the next page of rows for those that have no entry. */
   async #findMissing(): Promise<{ found: number; missing: string[] }> {
-    const { rows, seen } = this.#table;
-    const keys = (await this.#nextRecords(rows)).map(({ key }) => key.slice(rows.length));
+    const { seen } = this.#table;
+    const keys = await this.#nextKeys(BATCH_KEYS_MAX);
     const entries = await this.#ctx.records.getMany(keys.map((key) => seen + key));
     return { found: entries.size, missing: keys.filter((key) => !entries.has(seen + key)) };
   }
 
-  async #nextRecords<Value>(prefix: string) {
+  async #nextKeys(limit: number): Promise<string[]> {
+    const { rows } = this.#table;
+    return (await this.#nextRecords(rows, limit)).map(({ key }) => key.slice(rows.length));
+  }
+
+  async #nextRecords<Value>(prefix: string, limit = BATCH_KEYS_MAX) {
     const { after } = this.#position;
-    const { records, next } = await this.#ctx.records.list<Value>({ prefix, after, limit: BATCH_KEYS_MAX });
+    const { records, next } = await this.#ctx.records.list<Value>({ prefix, after, limit });
     this.#position.after = next;
     return records;
   }

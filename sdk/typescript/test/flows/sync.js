@@ -5,6 +5,21 @@ import { days, hours, sync } from "forebay-sdk";
 
 import { TestHost, event, test } from "../harness.js";
 
+/** Logs the keys of each write of a run's records, and the number of keys of each read. */
+function logCalls(ctx) {
+  const records = Object.getPrototypeOf(ctx.records);
+  const { write, getMany } = records;
+  records.write = function (changes) {
+    const list = [...changes];
+    console.log(JSON.stringify({ written: list.map(({ key }) => key) }));
+    return write.call(this, list);
+  };
+  records.getMany = function (keys) {
+    console.log(JSON.stringify({ read: keys.length }));
+    return getMany.call(this, keys);
+  };
+}
+
 /** The input of each run says what to do. The table is left out, so only the records change. */
 function createHost(overrides) {
   const items = sync({
@@ -19,7 +34,8 @@ function createHost(overrides) {
   });
   const host = new TestHost({
     run(ctx) {
-      const { save, remove } = ctx.event.json();
+      const { save, remove, logsCalls } = ctx.event.json();
+      if (logsCalls) logCalls(ctx);
       if (save) return items.save(ctx, save);
       return remove ? items.delete(ctx, remove.id, remove.version) : items.round(ctx);
     },
@@ -66,7 +82,7 @@ test("a deletion keeps out late webhooks, however late", async () => {
     await run({ save: { id: 1, version: 4, name: "late" } });
     assert.equal(name(), undefined, `after ${wait} more days`);
   }
-  assert.equal(host.records.size, 1);
+  assert.deepEqual([...host.records.keys()], ["sync:item/past/1", "sync:item/seal", "sync:item/seen/"]);
   await run({ save: { id: 1, version: 6, name: "restored" } });
   await run({ save: { id: 1, version: 6, name: "edited" } });
   assert.equal(name(), "edited");
@@ -191,4 +207,105 @@ test("a round reports its progress after each page", async () => {
   assert.deepEqual(run.progress, { pass: 1, pages: 2, records: 4, skipped: 2, total: 6 });
   await run.finish();
   assert.deepEqual(run.progress, { pass: 1, pages: 3, records: 6, skipped: 3, total: 6 });
+});
+
+const numbered = (count) => Array.from({ length: count }, (_, id) => ({ id, version: 1, name: "first" }));
+const NO_ROWS = { json: { rows: [], count: 0 } };
+
+/** Lists the input's `list` in pages of ten. */
+async function pageOfTen(ctx, start = 0) {
+  const { list } = ctx.event.json();
+  return { records: list.slice(start, start + 10), next: start + 10 < list.length && start + 10 };
+}
+
+/** Returns a round's report, the keys that it has written, and how many it has read with `getMany`. */
+async function observe({ host, run }, list) {
+  const first = host.runs.length;
+  const report = await run({ list, logsCalls: true });
+  const calls = host.runs.slice(first).flatMap(({ log }) => log.map(({ message }) => JSON.parse(message)));
+  const read = calls.reduce((sum, call) => sum + (call.read ?? 0), 0);
+  return { report, written: calls.flatMap((call) => call.written ?? []), read };
+}
+
+test("a month of rounds without news writes no record, and reads none of a key", async () => {
+  const setup = createHost({ page: pageOfTen });
+  const list = numbered(20);
+  // Each key has a row and an entry. Each page has a summary and a revision, and the seal takes three writes.
+  assert.equal((await observe(setup, list)).written.length, 2 * 20 + 2 * 2 + 3);
+  const stored = [...setup.host.records];
+  for (let day = 0; day < 30; day++) {
+    await setup.host.advance(days(1));
+    const { report, written, read } = await observe(setup, list);
+    assert.deepEqual([report.saved, report.complete, written, read], [20, true, [], 2 * 3 + 2]);
+  }
+  assert.deepEqual([...setup.host.records], stored);
+});
+
+test("a round writes only the keys that have changed, and the next one nothing", async () => {
+  const setup = createHost({ page: pageOfTen });
+  const list = numbered(25);
+  await setup.run({ list });
+  for (const [change, expected] of [
+    [() => (list[12] = { id: 12, version: 2, name: "edited" }), ["item/12", "sync:item/seen/12"]],
+    [() => list.unshift({ id: "new" }), ["item/new", "sync:item/seen/new"]],
+    [() => list.reverse(), []],
+  ]) {
+    change();
+    await setup.host.advance(1_000);
+    const { written } = await observe(setup, list);
+    assert.deepEqual(written.filter((key) => /^item\/|\/seen\/./.test(key)), expected);
+    assert.deepEqual((await observe(setup, list)).written, []);
+  }
+});
+
+test("a round converges although its pages equal their summaries", async () => {
+  const list = numbered(20);
+  for (const [json, remaining] of [
+    [{ save: { id: "unlisted", version: 1 } }, list],
+    [{ save: { id: 3, version: 2, name: "withdrawn" } }, list],
+    [{ remove: { id: 3, version: 1 } }, list],
+    [{ list }, list.slice(0, 10).concat(list.slice(11))],
+    // The pages that remain are the same.
+    [{ list: [...list, { id: "last" }] }, list],
+    // The count is right, but a duplicate hides a deletion.
+    [{ list }, list.with(15, list[0])],
+  ]) {
+    const { host, run } = createHost({ page: pageOfTen });
+    await run({ list });
+    await host.advance(1_000);
+    await run(json);
+    await host.advance(hours(1));
+    await run({ list: remaining });
+    const rows = [...host.records].filter(([key]) => key.startsWith("item/"));
+    assert.deepEqual(new Map(rows), new Map(remaining.map(({ id, name }) => [`item/${id}`, { name }])));
+    assert.equal([...host.records.keys()].filter((key) => key.includes("/page/")).length, 2);
+  }
+});
+
+test("a round without news saves every row, and undoes no webhook that overtakes it", async () => {
+  const { host, run } = createHost({ save: (ctx, rows) => ctx.destination("crm").execute("save", rows) });
+  const list = numbered(2);
+  host.respond("crm", 200, NO_ROWS);
+  await run({ list });
+  await host.advance(1_000);
+  host.respond("crm", 200, { ...NO_ROWS, delayMs: 5_000 }).respond("crm", 200, NO_ROWS).respond("crm", 200, NO_ROWS);
+  const round = await host.begin(event({ json: { list } }));
+  await host.begin(event({ json: { save: { id: 1, version: 2, name: "new" } } }, { sourceKey: "webhook" }));
+  await round.finish();
+  const saved = host.requests.slice(1).map((request) => request.json().map(({ name }) => name).join());
+  assert.deepEqual(saved, ["first,first", "new", "new"]);
+});
+
+test("a round continues from the records and the position of an earlier release", async () => {
+  const { host, run } = createHost({ page: pageOfTen });
+  const list = numbered(20);
+  for (const id of [0, 15, "deleted"]) {
+    host.putRecord(`item/${id}`, { name: "old" }).putRecord(`sync:item/seen/${id}`, { version: 0, at: 1, digest: "0" });
+  }
+  assert.deepEqual(await run({ list }), { saved: 20, deleted: 1, skipped: 0, reasons: [], complete: true });
+  const pass = { cursor: 10, pages: 1, listed: 10, stalled: 0, found: 0, missing: 0 };
+  const report = { saved: 10, deleted: 0, skipped: 0, reasons: [], complete: true };
+  const sync = { round: 1, at: 4e12, phase: "list", pass, passes: 1, report };
+  assert.deepEqual(await run({ list, sync }), { ...report, saved: 20 });
+  assert.deepEqual([host.records.get("item/0"), host.records.has("item/deleted")], [{ name: "first" }, false]);
 });
