@@ -161,6 +161,9 @@ pub struct ConnectionEntry {
     /// Set from the end of its work until [`Transition::Cleaned`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_cleanup: bool,
+    /// Set while its disconnect flows run. It is still [`ConnectionState::Connected`] then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_leaving: bool,
     /// The secrets of the routes that have been registered through it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub route_secrets: Vec<SecretName>,
@@ -194,6 +197,13 @@ impl ConnectionEntry {
     /// Returns `true` if its cleanup includes erasing its records and state.
     pub fn loses_data(&self) -> bool {
         matches!(self.state, ConnectionState::New | ConnectionState::Deleted)
+    }
+
+    /// Returns `true` if a sync may save rows for it, in work of `owner`.
+    ///
+    /// From the start of a disconnect, only the disconnect flows may. Any other row could follow their `clear`.
+    pub fn accepts_rows(&self, owner: Option<&Owner>) -> bool {
+        self.occupied_name().is_some() && (!self.is_leaving || owner.is_some_and(|owner| owner.is_disconnecting))
     }
 
     /// Returns the owner of the work that this connection, `id`, causes now.
@@ -288,6 +298,8 @@ pub enum Transition {
     Keep,
     /// Refuses the grant that is on trial. A new connection then loses its data.
     Refuse,
+    /// Notes that its disconnect flows begin.
+    Leave,
     /// Gives up the grant, and refuses any that is on trial.
     Disconnect,
     /// Forgets a connection that has no grant.
@@ -381,12 +393,14 @@ impl Roster {
                 let name = entry.trial.take().ok_or(StaleTransition)?;
                 self.keep(number, name);
             }
+            Transition::Leave => entry.is_leaving = entry.state == ConnectionState::Connected,
             Transition::Refuse | Transition::Disconnect => {
                 if entry.trial.take().is_some() && !entry.is_named() {
                     entry.end(entry.state);
                 }
                 if *transition == Transition::Disconnect && entry.state == ConnectionState::Connected {
                     entry.state = ConnectionState::Disconnected;
+                    entry.is_leaving = false;
                 }
                 if entry.state != ConnectionState::Connected {
                     entry.route_secrets.clear();
@@ -422,6 +436,7 @@ impl Roster {
             last_grant: 0,
             first_grant: 1,
             needs_cleanup: false,
+            is_leaving: false,
             route_secrets: Vec::new(),
         });
         // The work under `default` is ordered in other lanes than that under any other name, so the two must not run
@@ -433,6 +448,7 @@ impl Roster {
             entry.account = Some(account.clone());
         }
         entry.trial = Some(placement.name.clone());
+        entry.is_leaving = false;
         entry.last_grant += 1;
         Ok(())
     }

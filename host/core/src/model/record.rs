@@ -203,6 +203,17 @@ impl RecordCall {
         }
     }
 
+    /// Returns `true` if it stores a record under `sync:NAME/seen/`.
+    ///
+    /// The sync helpers of all SDKs and releases do that for a new or changed row, before they save it in their table.
+    pub fn stores_sync_entry(&self) -> bool {
+        let Self::Write(writes) = self else { return false };
+        let stored = writes.iter().filter(|write| write.value.is_some());
+        stored
+            .filter_map(|write| write.key.strip_prefix("sync:")?.split_once('/'))
+            .any(|(_, rest)| rest.starts_with("seen/"))
+    }
+
     /// Chooses the records for the response to a read, and returns their number.
     ///
     /// `found` has the keys and sizes of those that match, in order. For a list, it may exceed the limit.

@@ -576,6 +576,14 @@ impl StepError {
         Self { kind: StepErrorKind::AccountChanged, message: super::connection::AccountError::Changed.to_string() }
     }
 
+    /// Returns the error of a sync whose connection no longer
+    /// [accepts rows](super::connection::ConnectionEntry::accepts_rows).
+    pub fn disconnected() -> Self {
+        let message = "account_changed: the connection has been disconnected, so its syncs save nothing. A round \
+            catches up if the account connects again";
+        Self { kind: StepErrorKind::AccountChanged, message: message.to_owned() }
+    }
+
     /// Returns the error that marks a step which the flow has *withdrawn*, such as a wait that has lost a race. Left
     /// open, that wait would consume a later signal that nobody reads.
     pub fn withdrawn() -> Self {

@@ -170,6 +170,7 @@ impl Credentials {
         let has_connected = document.is_connection() && document.client_id.is_some();
         if has_connected && (self.flow_check.read())(id, PhaseKind::Disconnecting) {
             document.phase = Some(self.new_phase(Stage::Disconnecting));
+            document.transitions.extend(document.number.map(|number| (number, Transition::Leave)));
             return Decision::Save;
         }
         Decision::Remove

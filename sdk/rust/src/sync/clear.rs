@@ -1,11 +1,13 @@
 //! Deletes all rows and records of a sync for the run's connection (APP-31).
 //!
-//! Each page of rows leaves the table before its records do, so a run that fails can simply be started again.
+//! The deletion of each page of rows is recorded before the table changes, so that a run which is saving one of them
+//! notices, and deletes it again. The `gone` entries stay until the table has followed, so a run that fails can simply
+//! be started again.
 
 use serde::de::IgnoredAny;
 
 use super::PagedSync;
-use super::table::{BATCH_KEYS_MAX, Table};
+use super::table::{BATCH_KEYS_MAX, Entry, Table};
 use crate::{Failure, Successor};
 
 /// Begins the dedup keys of the flows that connect and disconnect, which cannot continue as new executions.
@@ -36,9 +38,18 @@ async fn delete_page<S: PagedSync>(table: &Table<'_, S>, prefix: &str) -> Result
     let records = table.ctx.records();
     let page = records.list::<IgnoredAny>(prefix).limit(BATCH_KEYS_MAX as u32).await?;
     let keys = Vec::from_iter(page.records.iter().map(|record| &record.key[prefix.len()..]));
-    if !keys.is_empty() {
-        table.definition.delete(table.ctx, &keys).await?;
-        records.write(keys.iter().flat_map(|key| table.record_keys(key)).map(|key| records.delete(key))).await?;
+    if keys.is_empty() {
+        return Ok(false);
     }
+    let record_keys = Vec::from_iter(keys.iter().map(|key| table.record_keys(key)));
+    if prefix == table.rows {
+        let entry = Entry::deleted_at(table.ctx.event().received_at.as_millis());
+        let writes = record_keys.iter().flat_map(|[row, seen, gone]| {
+            [records.delete(row.as_str()), records.delete(seen.as_str()), records.put(gone.as_str(), &entry)]
+        });
+        records.write(writes).await?;
+    }
+    table.definition.delete(table.ctx, &keys).await?;
+    records.write(record_keys.into_iter().map(|[_, _, gone]| records.delete(gone))).await?;
     Ok(page.next.is_some())
 }

@@ -69,6 +69,13 @@ pub(super) struct Entry {
     pub(super) done: bool,
 }
 
+impl Entry {
+    /// Returns the entry of a deletion without a version.
+    pub(super) fn deleted_at(at: i64) -> Self {
+        Self { at, ..Self::default() }
+    }
+}
+
 /// A round finds a key `Listed` or `Missing`. The other two come from webhooks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -294,12 +301,15 @@ impl<'a, S: PagedSync> Table<'a, S> {
         let mut targets = Vec::new();
         for Target { key, row } in written {
             let [_, seen_key, gone_key] = self.record_keys(key);
-            let current = entries.get(&seen_key).and_then(|seen| seen.value.digest.as_ref());
+            let may_differ = match entries.get(&seen_key).map(|seen| seen.value.digest.as_ref()) {
+                Some(digest) => digest.is_some() && digest != row.as_ref().map(|row| &row.digest),
+                None => row.is_some(),
+            };
             if entries.contains_key(&gone_key) {
                 if row.is_some() {
                     targets.push(Target { key: key.clone(), row: None });
                 }
-            } else if current.is_some() && current != row.as_ref().map(|row| &row.digest) {
+            } else if may_differ {
                 // One at a time, because several rows can exceed the size of a response.
                 targets.extend(self.read_target(key).await?);
             }
@@ -308,11 +318,12 @@ impl<'a, S: PagedSync> Table<'a, S> {
     }
 
     async fn read_target(&self, key: &str) -> Result<Option<Target<S::Row>>, Failure> {
-        let [row_key, seen_key, gone_key] = self.record_keys(key);
+        let [row_key, seen_key, _] = self.record_keys(key);
         let found: Vec<Record<Box<RawValue>>> = self.ctx.records().get_many(self.record_keys(key)).await?;
         let found = BTreeMap::from_iter(found.into_iter().map(|record| (record.key, record.value)));
         let (Some(json), Some(entry)) = (found.get(&row_key), found.get(&seen_key)) else {
-            return Ok(found.contains_key(&gone_key).then(|| Target { key: key.to_owned(), row: None }));
+            // Without any record, the key has been cleared. A row without an entry has only been missed by a round.
+            return Ok((!found.contains_key(&row_key)).then(|| Target { key: key.to_owned(), row: None }));
         };
         let entry: Entry = read_json("the entry", entry.get().as_bytes())?;
         let value = read_json("the row", json.get().as_bytes())?;

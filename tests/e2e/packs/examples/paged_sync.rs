@@ -1,6 +1,7 @@
 //! The SDKs' helper for paged syncs, copying issues from a fake Gitea to PostgreSQL. The tests use the TypeScript
 //! example `issue-sync` and its Rust version. A *round* is one pass over all pages.
 
+mod disconnect;
 mod provider;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +28,8 @@ const RUST: &str = "issue-sync-rust";
 
 /// The example's statements follow. The route is unordered, so that the webhooks of one issue race too.
 const MANIFEST: &str = "name = 'issue-sync'\nversion = '0.1.0'\ndestinations = ['gitea', 'app']\n\
-    flows = ['round', 'clear']\napi = { flows = ['round', 'clear'] }\n\
-    [[routes]]\npath = 'issues'\nverify = 'plain'\ndedup_key = 'none'\n";
+    routes = [{ path = 'issues', verify = 'plain', dedup_key = 'none' }]\n";
+const FLOWS: &str = "flows = ['round', 'clear']\napi = { flows = ['round', 'clear'] }\n";
 
 /// While `gate` has a row, saving issue 1 waits.
 const GATE: &str = "
@@ -46,11 +47,16 @@ struct Setup {
     harness: Harness,
     provider: Arc<Mutex<Provider>>,
     database: String,
-    _server: Receiver,
+    server: Receiver,
 }
 
 impl Setup {
     async fn start(pack: &str, provider: Provider) -> anyhow::Result<Self> {
+        Self::start_with(pack, provider, FLOWS).await
+    }
+
+    /// Like [`Self::start`], with this part of the manifest in place of [`FLOWS`].
+    async fn start_with(pack: &str, provider: Provider, flows: &str) -> anyhow::Result<Self> {
         let provider = Arc::new(Mutex::new(provider));
         let shared = provider.clone();
         let server = Receiver::start(move |request| shared.lock().handle(&request)).await?;
@@ -75,20 +81,28 @@ impl Setup {
             ensure!(response.status.is_success(), "{path}: {response:?}");
         }
         let manifest = std::fs::read_to_string(example.join("pack.toml"))?;
-        // This pack uses no app, and so has no connections.
+        // This pack has at most one connection.
         let statements =
             manifest[manifest.find("[statements.").context("no statements")?..].replace(":connection", "''");
         let component = PackFile::parse(&std::fs::read(paths::pack(pack))?)?.component;
-        harness.admin().deploy(&PackFile::encode(&format!("{MANIFEST}{statements}"), &component)?).await?;
+        harness.admin().deploy(&PackFile::encode(&format!("{MANIFEST}{flows}{statements}"), &component)?).await?;
         // The harness shortens the deadline of all flows.
         edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
         harness.stop().await?;
         harness.restart().await?;
-        Ok(Self { harness, provider, database: url.into(), _server: server })
+        Ok(Self { harness, provider, database: url.into(), server })
     }
 
     fn sql(&self, sql: &str) -> anyhow::Result<()> {
         database::execute(&self.database, sql)
+    }
+
+    /// Waits until a statement waits at a gate.
+    async fn await_gate(&self) -> anyhow::Result<()> {
+        let sleeping =
+            "SELECT pid::text FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
+        let find = async || database::query(&self.database, sleeping);
+        wait::until("a statement is at the gate", find, |found| !found.is_empty()).await.map(drop)
     }
 
     async fn begin_round(&self) -> anyhow::Result<String> {
@@ -234,10 +248,7 @@ async fn webhooks_overtake_a_statement(setup: &Setup) -> anyhow::Result<()> {
     setup.sql(GATE)?;
     setup.sql("INSERT INTO gate VALUES (1)")?;
     let round = setup.begin_round().await?;
-    let sleeping =
-        "SELECT pid::text FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
-    wait::until("the page is being saved", async || database::query(&setup.database, sleeping), |it| !it.is_empty())
-        .await?;
+    setup.await_gate().await?;
     setup.provider.lock().edit("5", "edited");
     setup.provider.lock().delete("6");
     setup.send_all().await?;

@@ -93,6 +93,7 @@ impl Hosts {
                 last_grant: 1,
                 first_grant: 1,
                 needs_cleanup: false,
+                is_leaving: false,
                 route_secrets: vec![REGISTERED.parse().unwrap()],
             };
             let scope: StorageScope = id.parse().unwrap();

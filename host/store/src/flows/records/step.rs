@@ -55,8 +55,9 @@ impl StepOnRecords<'_> {
 
     /// Carries out the call, and returns the step's outcome.
     pub(crate) async fn carry_out(&self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<StepOutcome, SqlError> {
-        let Some((mut household, current)) = self.household(tx).await? else {
-            return Ok(Err(StepError::account_changed()));
+        let (mut household, current) = match self.household(tx).await? {
+            Ok(found) => found,
+            Err(error) => return Ok(Err(error)),
         };
         // Every run whose records this one could sweep sees this scope.
         let round_scope = household.iter().min().cloned().unwrap_or_default();
@@ -133,8 +134,11 @@ impl StepOnRecords<'_> {
     }
 
     /// Returns the scopes whose writes are ordered with this step's, and the tenant's accounts if they matter. Returns
-    /// `None` if the connection of the run or of the step may no longer use records.
-    async fn household(&self, tx: &mut Transaction<'_>) -> Result<Option<(Vec<StorageScope>, Accounts)>, SqlError> {
+    /// the step's error if the connection of the run or of the step may no longer make this call (APP-26).
+    async fn household(
+        &self,
+        tx: &mut Transaction<'_>,
+    ) -> Result<Result<(Vec<StorageScope>, Accounts), StepError>, SqlError> {
         let owner = self.accounts.owner.as_ref();
         let own_scope = self.own_scope();
         let ids = owner.map(|owner| &owner.connection).into_iter().chain(own_scope.connection());
@@ -142,7 +146,12 @@ impl StepOnRecords<'_> {
         let handle = SharedEntries::lock(&mut reads, ids.map(|id| (self.tenant, id)));
         let entries = SharedEntries::receive(&reads.fetch(&mut tx.connection).await?, handle)?;
         if owner.is_some_and(|owner| !entries.may_continue(self.tenant, owner)) {
-            return Ok(None);
+            return Ok(Err(StepError::account_changed()));
+        }
+        // The entry is locked, so a disconnect flow finds every row that has passed this check.
+        let entry = own_scope.connection().and_then(|id| entries.get(self.tenant, id));
+        if entry.is_some_and(|entry| !entry.accepts_rows(owner)) && self.call.stores_sync_entry() {
+            return Ok(Err(StepError::disconnected()));
         }
         // The accounts are read under the lock, so an outdated run cannot write after one of the new account has.
         let needs_accounts = self.reach != Reach::Visible
@@ -153,7 +162,7 @@ impl StepOnRecords<'_> {
             Reach::Visible => self.accounts.clone().completed(&current).visible_scopes(),
             Reach::Tenant => current.stamp(None).visible_scopes(),
             Reach::Connection(id) => match entries.get(self.tenant, id) {
-                Some(entry) if entry.has_ended() => return Ok(None),
+                Some(entry) if entry.has_ended() => return Ok(Err(StepError::account_changed())),
                 // The host cannot tell a sync's round from the flow's own, so it begins for the tenant too.
                 _ if matches!(self.call, RecordCall::BeginRound) => Vec::from_iter(BTreeSet::from_iter(
                     current.stamp(None).visible_scopes().into_iter().chain([own_scope]),
@@ -162,7 +171,7 @@ impl StepOnRecords<'_> {
                 None => vec![own_scope],
             },
         };
-        Ok(Some((scopes, current)))
+        Ok(Ok((scopes, current)))
     }
 
     /// Answers a read with as many of the rows `found` as fit. `values` are those that have been fetched already.

@@ -208,6 +208,7 @@ impl OldAccount {
             last_grant: self.last,
             first_grant: 1,
             needs_cleanup: false,
+            is_leaving: false,
             route_secrets: Vec::new(),
         };
         let present = ConnectionEntry { account: self.identity.clone(), state, ..blank.clone() };

@@ -183,6 +183,37 @@ async fn step_for_a_connection_uses_the_records_of_its_runs() {
     }
 }
 
+/// Nothing that a sync saves can follow the `clear` of a disconnect flow, or that of a replaced account.
+#[apply(all_engines)]
+#[tokio::test]
+async fn sync_stores_entries_only_while_its_connection_stays() {
+    let fixture = start().await;
+    let is_stored = async |owner: &Owner, key: &str| perform(&fixture, Some(owner), set(key, "1")).await.is_object();
+    let entry = "sync:item/seen/1";
+    let owner = fixture.connect("crm", "default", "a").await;
+    assert!(is_stored(&owner, entry).await);
+
+    fixture.transition(&owner.connection, Transition::Leave).await;
+    let disconnect_flow = Owner { is_disconnecting: true, ..owner.clone() };
+    assert_eq!(perform(&fixture, Some(&owner), set(entry, "2")).await, "account_changed");
+    let of_tenant = redirect(&set(entry, "2"), &Reach::Connection(owner.connection.clone()));
+    assert_eq!(perform(&fixture, None, of_tenant).await, "account_changed");
+    assert!(is_stored(&disconnect_flow, entry).await);
+    assert!(is_stored(&owner, "sync:item/gone/1").await && is_stored(&owner, "item/seen/1").await);
+
+    fixture.transition(&owner.connection, Transition::Disconnect).await;
+    assert_eq!(perform(&fixture, Some(&disconnect_flow), set(entry, "2")).await, "account_changed");
+    fixture.connect("crm", "default", "a").await;
+    assert!(is_stored(&owner, entry).await);
+
+    fixture.transition(&owner.connection, Transition::Disconnect).await;
+    fixture.connect("crm", "default", "b").await;
+    let late = fixture.roster(&owner.connection.app).await.0[&owner.connection.number].owner(owner.connection.clone());
+    assert_eq!(perform(&fixture, Some(&late), set(entry, "2")).await, "account_changed");
+    assert!(is_stored(&late, "sync:item/gone/1").await);
+}
+
+// APP-31, REC-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn round_that_the_tenant_begins_for_a_connection_is_one_of_both() {
