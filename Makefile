@@ -225,7 +225,7 @@ campaign: ## Search for rare faults for a given time (NAME=chaos MINUTES=10; wit
 	@tests/campaign $(NAME)
 
 .PHONY: bench
-bench: ## Run the benchmarks (NAME=peers, breadth, scale-out, edit-loop or old-snapshot runs those instead; see tests/bench/run)
+bench: ## Run the benchmarks (NAME=peers, breadth, sync, scale-out, edit-loop or old-snapshot runs those instead)
 	@tests/bench/run $(NAME)
 
 .PHONY: test-database

@@ -25,6 +25,7 @@ mod report;
 mod runs;
 mod scale_out;
 mod slow_clients;
+mod sync;
 mod tenant_scale;
 mod tenants;
 mod timeline;
@@ -87,6 +88,8 @@ enum Benchmark {
     Waiting(waiting::Arguments),
     /// Measure waits for signals, a fan-out to children, and routes that answer
     Runs(runs::Arguments),
+    /// Compare the CPU time of a paged sync into PostgreSQL with that of a plain Node.js script
+    Sync(sync::Arguments),
     /// Measure the time in `forebay dev` from saving a TypeScript file until the new code answers a webhook
     EditLoop(edit_loop::Arguments),
     /// Measure queue throughput with a native no-op flow
@@ -153,6 +156,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::ScaleOut(args) => scale_out::run(args, env).await,
         Benchmark::Waiting(args) => waiting::run(args, env).await,
         Benchmark::Runs(args) => runs::run(args, env).await,
+        Benchmark::Sync(args) => sync::run(args, env).await,
         Benchmark::EditLoop(args) => edit_loop::run(args, env).await,
         Benchmark::Drain(args) => drain::run(args, env).await,
         Benchmark::Claim(args) => claim::run(args, env).await,

@@ -28,7 +28,7 @@ use self::systems::Running;
 pub(crate) use self::systems::{api_settings, postmaster, start_postgres};
 use self::table::{Report, RowReport, SystemReport};
 pub(crate) use self::usage::{DatabaseWork, cpu_time, reaped_cpu_time};
-pub(crate) use self::workload::{Api, Behavior, Intake, POLL_INTERVAL, Pushes, tenant_name};
+pub(crate) use self::workload::{Api, Behavior, Intake, POLL_INTERVAL, Pushes, node, tenant_name};
 use crate::cluster::Build;
 use crate::queue::Database;
 use crate::report::{Machine, read};

@@ -33,7 +33,7 @@ pub(super) fn scripts_dir() -> PathBuf {
 }
 
 /// Returns a command that runs one of the Node.js programs.
-pub(super) fn node(script: &str) -> Command {
+pub(crate) fn node(script: &str) -> Command {
     let mut command = Command::new("node");
     command.arg(scripts_dir().join(script)).env("NODE_ENV", "production");
     command
