@@ -34,7 +34,11 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
             Failure::new(FailureClass::Deadline, locate(&|stack| deadline(limit, limits, stack).message))
         }
         Some(Trap::OutOfFuel) => Failure::new(FailureClass::OutOfFuel, locate(&|stack| out_of_fuel(limits, stack))),
-        Some(Trap::HostcallFuelExhausted) => Failure::new(FailureClass::BadOutput, describe_oversized(limits)),
+        Some(Trap::HostcallFuelExhausted) => {
+            // Without a backtrace, the value is a result, and no line is executing.
+            let frames = if error.is::<WasmBacktrace>() { callers(error, state) } else { String::new() };
+            Failure::new(FailureClass::BadOutput, describe_oversized(limits) + &frames)
+        }
         // A guest that was denied memory usually traps soon afterwards, so the denial is reported as the cause.
         // `crash` is the panic or exception that the guest's SDK has reported just before the trap.
         Some(trap) => match (state.memory.last_denial(), &state.crash) {
@@ -43,8 +47,7 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
             }
             (Some(denial), None) => {
                 // The top of the backtrace is always the allocator.
-                let frames = if state.frames.is_empty() { format_callers(error) } else { state.frames.clone() };
-                Failure::new(FailureClass::Memory, describe_denial(denial, limits) + &frames)
+                Failure::new(FailureClass::Memory, describe_denial(denial, limits) + &callers(error, state))
             }
             // A location in a library does not tell the author which of their own code has led there.
             (None, Some(crash)) if is_in_library(crash) => {
@@ -86,6 +89,11 @@ fn with_location(error: &wasmtime::Error, state: &CallState, message: &dyn Fn(&s
         return message(&format_backtrace(error));
     }
     message("") + state.frames.as_str()
+}
+
+/// Lists the author's code that has led to a trap: the lines that an interpreter has reported, or else the functions.
+fn callers(error: &wasmtime::Error, state: &CallState) -> String {
+    if state.frames.is_empty() { format_callers(error) } else { state.frames.clone() }
 }
 
 /// Classifies the error of an instantiation. Unless the guest has caused it, the host lacks a resource.

@@ -227,11 +227,11 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
     let mut interface = linker.instance(&format!("{PACKAGE}/steps@{VERSION}"))?;
     interface.func_wrap("start", |mut store, (step,): (steps::Step,)| {
         let CallState { steps, manifest, .. } = store.data_mut();
-        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, None, manifest).map_err(Stop)?,))
+        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, None, manifest)?,))
     })?;
     interface.func_wrap("start-in", |mut store, (step, scope): (steps::Step, steps::Scope)| {
         let CallState { steps, manifest, .. } = store.data_mut();
-        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, Some(scope), manifest).map_err(Stop)?,))
+        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, Some(scope), manifest)?,))
     })?;
     interface
         .func_wrap("connection", |store, (): ()| Ok((store.data().connection.as_ref().map(ToString::to_string),)))?;

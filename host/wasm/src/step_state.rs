@@ -12,9 +12,9 @@ use forebay_core::model::pack::Manifest;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use parking_lot::Mutex;
-use wasmtime::WasmBacktrace;
+use wasmtime::{Trap, WasmBacktrace};
 
-use crate::contract::steps;
+use crate::contract::{Stop, steps};
 use crate::deadline::Deadline;
 use crate::operation::{apply_scope, validate_step};
 use crate::output::bad_output;
@@ -72,22 +72,26 @@ impl StepState {
         step: steps::Step,
         scope: Option<steps::Scope>,
         manifest: &Manifest,
-    ) -> Result<steps::Handle, Failure> {
+    ) -> wasmtime::Result<steps::Handle> {
         self.syncs.observe(&step);
         let uses_sync_records = self.syncs.uses_records(&step);
-        let mut operation = validate_step(step, manifest, self.started_at)?;
+        let mut operation = validate_step(step, manifest, self.started_at).map_err(Stop)?;
         match &mut operation {
             Operation::Request(request) => request.options.sync = self.syncs.purpose_of(request, manifest),
             Operation::Records { is_sync, .. } => *is_sync = uses_sync_records,
             _ => {}
         }
         if let Some(scope) = scope {
-            apply_scope(&mut operation, scope)?;
+            apply_scope(&mut operation, scope).map_err(Stop)?;
         }
         let content_type = operation.request().map_or(0, |request| request.content_type.len() as u64);
         let overhead = HEADER_OVERHEAD_BYTES * operation.headers().len() as u64;
         let bytes = operation_bytes(&operation) + content_type + overhead;
-        self.push(Command::Start(operation), bytes, manifest)?;
+        if bytes > manifest.limits.output_bytes {
+            // Wasmtime reports a still larger step in the same way, before it gets here.
+            return Err(Trap::HostcallFuelExhausted.into());
+        }
+        self.push(Command::Start(operation), bytes, manifest).map_err(Stop)?;
         self.count += 1;
         Ok(self.count - 1)
     }

@@ -35,8 +35,8 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         "decodePlainJson": json::decode_plain,
     );
     let steps = object!(ctx,
-        "start": |Wit(step)| steps::start(&step),
-        "startIn": |Wit(step), Wit(scope)| steps::start_in(&step, &scope),
+        "start": |Wit(step)| steps::start(progress::report_if_large(&step)),
+        "startIn": |Wit(step), Wit(scope)| steps::start_in(progress::report_if_large(&step), &scope),
         "connection": || Wit(steps::connection()),
         "withdraw": steps::withdraw,
         "shield": steps::shield,

@@ -9,12 +9,15 @@ use rquickjs::qjs::JSContext;
 use rquickjs::{CatchResultExt, Context, Ctx, Function};
 
 use crate::bindings::forebay::connector::diagnostics;
+use crate::bindings::forebay::connector::steps::Step;
 use crate::member;
 
 /// The poll at which a segment first reports, after roughly ten million units of fuel.
 const FIRST_POLL: u32 = 8;
 /// Polls between later reports, which keeps their cost below one percent.
 const POLL_INTERVAL: u32 = 128;
+/// A request with a body of this size reports its line, because the host may refuse it.
+const LARGE_BODY_BYTES: usize = 256 * 1024;
 
 thread_local! {
     /// The polls of the current segment.
@@ -43,6 +46,14 @@ pub(crate) fn report() {
     if let Ok(frames) = frames.catch(&ctx) {
         diagnostics::reached(&frames);
     }
+}
+
+/// Reports the lines that are starting `step`, if it has a large body.
+pub(crate) fn report_if_large(step: &Step) -> &Step {
+    if matches!(step, Step::Request(step) if step.request.body.len() >= LARGE_BODY_BYTES) {
+        report();
+    }
+    step
 }
 
 pub(crate) fn begin_segment() {

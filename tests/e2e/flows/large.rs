@@ -77,6 +77,17 @@ mod slow {
         assert!(!failure.contains("alloc"), "{failure}");
         Ok(())
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn request_beyond_the_limit_names_its_line() -> anyhow::Result<()> {
+        let mut env = prepare().await?;
+        env.set_env(&[("FOREBAY_INBOUND_FAILURES_MAX", "1")]);
+        env.harness.restart().await?;
+        let failure = deliver(&env, &push("oversize", "", 1_000)).await?["failure"].to_string();
+        assert!(failure.contains("`limits.output_kib`") && failure.contains("pack.ts:9:"), "{failure}");
+        Ok(())
+    }
 }
 
 #[cfg(target_os = "linux")]
