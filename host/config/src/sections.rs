@@ -177,7 +177,7 @@ section! {
     pub struct EnvelopeConfig {
         /// Longest time from a lane becoming ready until it joins the round robin.
         #[schemars(range(min = 1, max = 3_600_000))]
-        pub discovery_ms: u64 = Envelope::CERTIFIED.discovery_ms,
+        pub discovery_ms: u64 = Envelope::DEFAULT.discovery_ms,
         /// Longest wait of a ready, healthy lane for a Publish Admission. The default, which is also the minimum, is
         /// `lanes_per_tenant` divided by `permits_per_tenant`, rounded up, times the sum of `latency_ms` and 350 ms. With
         /// their defaults, that is 3,000 ms.
@@ -185,32 +185,32 @@ section! {
         pub service_gap_ms: Option<u64> = None,
         /// Lanes that have messages due or in flight at one time.
         #[schemars(range(min = 2, max = 10_000))]
-        pub lanes: u32 = Envelope::CERTIFIED.load.lanes,
+        pub lanes: u32 = Envelope::DEFAULT.load.lanes,
         /// Tenants that have such lanes at one time.
         #[schemars(range(min = 1, max = 1_000))]
-        pub tenants: u32 = Envelope::CERTIFIED.load.tenants,
+        pub tenants: u32 = Envelope::DEFAULT.load.tenants,
         /// Messages and steps that are sent per second, on average over up to a minute.
         #[schemars(range(min = 1, max = 100_000))]
-        pub messages_per_second: u32 = Envelope::CERTIFIED.load.messages_per_second,
+        pub messages_per_second: u32 = Envelope::DEFAULT.load.messages_per_second,
         /// How many of those are steps of flows.
         #[schemars(range(min = 1, max = 100_000))]
-        pub steps_per_second: u32 = Envelope::CERTIFIED.load.steps_per_second,
+        pub steps_per_second: u32 = Envelope::DEFAULT.load.steps_per_second,
         /// Size of those messages and steps, in KiB per second.
         #[schemars(range(min = 1, max = 1_000_000))]
-        pub kib_per_second: u32 = Envelope::CERTIFIED.load.kib_per_second,
+        pub kib_per_second: u32 = Envelope::DEFAULT.load.kib_per_second,
         /// Lanes of one tenant that share its permits, counted for the tenant whose lane waits.
         #[schemars(range(min = 1, max = 10_000))]
-        pub lanes_per_tenant: u32 = Envelope::CERTIFIED.load.lanes_per_tenant,
+        pub lanes_per_tenant: u32 = Envelope::DEFAULT.load.lanes_per_tenant,
         /// Mean time that the destinations of that tenant take to answer.
         #[schemars(range(min = 1, max = 10_000))]
-        pub latency_ms: u32 = Envelope::CERTIFIED.load.latency_ms,
+        pub latency_ms: u32 = Envelope::DEFAULT.load.latency_ms,
         /// Fewest messages in flight that this tenant is guaranteed. That is half of its share of `publish.in_flight_max`,
         /// by weight among the tenants with messages due or in flight.
         #[schemars(range(min = 1, max = 1_024))]
-        pub permits_per_tenant: u32 = Envelope::CERTIFIED.load.permits_per_tenant,
+        pub permits_per_tenant: u32 = Envelope::DEFAULT.load.permits_per_tenant,
         /// Fewest cores that the host may use.
         #[schemars(range(min = 1, max = 1_024))]
-        pub cores: u32 = Envelope::CERTIFIED.load.cores,
+        pub cores: u32 = Envelope::DEFAULT.load.cores,
     }
 }
 

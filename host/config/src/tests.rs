@@ -60,7 +60,7 @@ fn file_is_read_however_an_editor_has_saved_it() {
 /// guaranteed permits.
 #[test]
 fn bound_on_the_service_gap_follows_from_the_envelope() {
-    assert_eq!(load("", &[]).unwrap().envelope, forebay_core::lanes::Envelope::CERTIFIED);
+    assert_eq!(load("", &[]).unwrap().envelope, forebay_core::lanes::Envelope::DEFAULT);
     let file = "[envelope]\nlanes_per_tenant = 900\npermits_per_tenant = 20\nlatency_ms = 200\n";
     assert_eq!(load(file, &[]).unwrap().envelope.service_gap_ms, 45 * 550);
     let error = load(&format!("{file}service_gap_ms = 3000"), &[]).unwrap_err().to_string();

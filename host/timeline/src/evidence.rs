@@ -290,7 +290,7 @@ mod tests {
         let evidence = ServiceEvidence::new(
             fixture.store.clone(),
             fixture.env.clone(),
-            Envelope::CERTIFIED,
+            Envelope::DEFAULT,
             TenantDirectory::default(),
             Arc::default(),
             Arc::new(log),

@@ -217,7 +217,7 @@ impl Harness {
             },
             tenants: self.tenants.clone(),
             shard_weights: BTreeMap::new(),
-            envelope: forebay_core::lanes::Envelope::CERTIFIED,
+            envelope: forebay_core::lanes::Envelope::DEFAULT,
             clock_uncertainty_max: Duration::from_millis(100),
             checkpoints: CheckpointOptions {
                 location: forebay_publisher::objects::ObjectLocation::Directory(self.checkpoint_dir.clone()),

@@ -1,6 +1,6 @@
 //! Encodes the JSON that leaves a flow, such as bodies, state and results.
 //!
-//! A value is either written as it is, or refused (GST-8). `serde_json` alone would silently turn NaN into `null`.
+//! A value is either written as it is, or refused. `serde_json` alone would silently turn NaN into `null`.
 
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use serde_json::Error;

@@ -1,4 +1,4 @@
-//! *Records*: a pack's key-value store for each tenant and connection (REC-1).
+//! *Records*: a pack's key-value store for each tenant and connection.
 //!
 //! A flow gets a client from [`Context::records`]. Each call is a *step*, which the host carries out once and records.
 //! The host answers with JSON in the body of the step's response, and with the status 409 for a version conflict.

@@ -8,7 +8,7 @@
 //! withdrawn, and it is polled again after each completion. The host repeats the completions in the same order on a replay,
 //! so the flow takes the same path. A completion wakes only its own future, so its cost does not depend on the others.
 //!
-//! A flow can keep a future without polling it, and such a wait must not consume a signal (SIG-3). So before the executor
+//! A flow can keep a future without polling it, and such a wait must not consume a signal. So before the executor
 //! waits, it *probes* the waits: it wakes them, and withdraws those that are then not polled.
 //!
 //! All timeouts share the host's one timer. The executor adds up how long that has run, and sets it to the next

@@ -1,10 +1,10 @@
-//! The helper for paged syncs, which keeps a table of the application equal to a provider's data (SYN-1).
+//! The helper for paged syncs, which keeps a table of the application equal to a provider's data.
 //!
 //! Changes come from webhooks and from *rounds*. A round lists all of the provider's pages, saves their records, and
 //! deletes the rows that the provider no longer has. This file has the public API, `sync/round.rs` the rounds,
 //! `sync/table.rs` the decision which of two changes is newer, and `sync/clear.rs` the removal of everything.
 //!
-//! The TypeScript SDK has the same helper, and docs/design/sync.md explains why the table converges.
+//! The TypeScript SDK has the same helper. Its `sync.ts` explains why the table converges.
 //!
 //! A round's flow *continues as itself*: it ends after each page, and the host starts it afresh with the next position.
 //! Runs with the same *source*, a key that names what they are about, execute one after another.

@@ -255,7 +255,7 @@ impl Future for Wait<'_> {
             step.adopt(wait);
         }
         // If several waits in a race already have their signals, the earliest signal must win, whichever wait is polled
-        // first (SIG-1). So a wait yields once for each earlier signal that is still unread.
+        // first. So a wait yields once for each earlier signal that is still unread.
         if let Some((_, earlier)) = step.unread_rank() {
             if *rank != earlier {
                 *rank = earlier;

@@ -256,7 +256,7 @@ impl TimelineHarness {
             restart_policy: PANIC_RESTART_POLICY,
             tenants: TenantDirectory::default(),
             shard_weights: BTreeMap::new(),
-            envelope: forebay_core::lanes::Envelope::CERTIFIED,
+            envelope: forebay_core::lanes::Envelope::DEFAULT,
             clock_uncertainty_max: Duration::from_secs(1),
             checkpoints: CheckpointOptions {
                 location: ObjectLocation::Directory(self.queue.dir().join("checkpoints")),

@@ -196,7 +196,6 @@ async fn key_that_is_not_kept_has_a_reason() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_flow_alone_refuses_a_key_and_the_working_one_stays() -> anyhow::Result<()> {
     // If the host retried the `401`, the flow would never come to its decision.

@@ -290,7 +290,6 @@ async fn run_is_not_claimed_after_each_sleep() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-10
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sequential_step_takes_three_round_trips() -> anyhow::Result<()> {

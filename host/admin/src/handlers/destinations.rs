@@ -261,7 +261,7 @@ fn restore_shown(old: &Document, new: &mut Document) {
 
 /// Returns the settings in a row.
 ///
-/// A damaged row is empty for an operator. A tenant is refused, because it could shed an operator's limits (ACC-19).
+/// A damaged row is empty for an operator. A tenant is refused, because it could shed an operator's limits.
 fn parse_row(caller: &Caller, row: &DestinationRow) -> Result<StoredKeys, ApiError> {
     let stored = StoredKeys::parse(&row.document);
     if stored.is_none() {

@@ -84,7 +84,6 @@ async fn one_time_token_is_refused_when_it_is_signed_anew() {
     assert_eq!((harness.response_count(401, "signature_reused"), harness.events().await.len()), (3, 2));
 }
 
-// ADM-10
 #[test]
 fn signature_in_the_body_needs_a_token_a_time_and_no_app() {
     const SCHEME: &str = "verify.scheme = 'hmac'\nverify.encoding = 'hex'\nverify.pointer = '/s'\nsecret = 's'";

@@ -51,7 +51,7 @@ pub struct Envelope {
 
 impl Envelope {
     /// The default envelope. `docs/reference/envelope.md` says where `forebay certify` has passed with it.
-    pub const CERTIFIED: Self = {
+    pub const DEFAULT: Self = {
         let load = HostLoad {
             lanes: 1_000,
             tenants: 50,
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn tenant_is_within_the_envelope_only_if_the_bound_follows_from_its_figures() {
-        let envelope = Envelope::CERTIFIED;
+        let envelope = Envelope::DEFAULT;
         assert_eq!(envelope.service_gap_ms, 3_000);
         let cases: [(u32, u32, u32, &[&str]); 6] = [
             (25, 250, 5, &[]),

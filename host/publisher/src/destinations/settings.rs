@@ -448,7 +448,7 @@ fn lane_limits(messages: Option<u32>, initial: u32, bytes: u64, host: InFlightMa
     LaneLimits { messages: initial.min(max), adaptive_max: Some(max), bytes }
 }
 
-/// Rejects the values with which a tenant could affect others (TEN-3), and fits the defaults to the host's limits.
+/// Rejects the values with which a tenant could affect others, and fits the defaults to the host's limits.
 fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlightMax, report: &mut Report) {
     // Very short retry delays would let a failing receiver keep the host busy with attempts.
     let retry_min = DEFAULT_DELIVERY_POLICY.retry.initial.as_millis();

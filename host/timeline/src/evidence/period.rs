@@ -236,7 +236,7 @@ mod tests {
         let mut period = Period::default();
         period.add_busy_tenants(&busy, directory);
         period.add_services(&services, START);
-        let envelope = Envelope { load: HostLoad { cores: 1, ..Envelope::CERTIFIED.load }, ..Envelope::CERTIFIED };
+        let envelope = Envelope { load: HostLoad { cores: 1, ..Envelope::DEFAULT.load }, ..Envelope::DEFAULT };
         let mut described = Vec::new();
         for window in period.close(&envelope, LIMITS, directory) {
             described.push((window.tenant.to_string(), window.gap_max_ms, envelope.excesses(&window.load).join(", ")));

@@ -128,7 +128,7 @@ fn options(fixture: &Fixture) -> TimelineOptions {
         restart_policy: PANIC_RESTART_POLICY,
         tenants: TenantDirectory::default(),
         shard_weights: BTreeMap::new(),
-        envelope: forebay_core::lanes::Envelope::CERTIFIED,
+        envelope: forebay_core::lanes::Envelope::DEFAULT,
         clock_uncertainty_max: Duration::from_millis(100),
         checkpoints: CheckpointOptions {
             location: forebay_publisher::objects::ObjectLocation::Directory(directory.join("checkpoints")),

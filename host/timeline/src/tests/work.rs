@@ -25,7 +25,7 @@ async fn infeasible_work_plan_is_rejected() {
         restart_policy: PANIC_RESTART_POLICY,
         tenants: TenantDirectory::default(),
         shard_weights: BTreeMap::new(),
-        envelope: forebay_core::lanes::Envelope::CERTIFIED,
+        envelope: forebay_core::lanes::Envelope::DEFAULT,
         clock_uncertainty_max: SECOND,
         checkpoints: CheckpointOptions {
             location: forebay_publisher::objects::ObjectLocation::Directory("checkpoints".into()),

@@ -1,4 +1,4 @@
-//! What the spawned tasks of a flow may still do after it has returned (STP-12). `drive` in `step.rs` calls this. The
+//! What the spawned tasks of a flow may still do after it has returned. `drive` in `step.rs` calls this. The
 //! rules are those of the TypeScript SDK.
 //!
 //! The run stays open for requests, calls of child runs, and compensations (clean-ups after a cancellation). A task

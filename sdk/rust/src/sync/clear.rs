@@ -1,4 +1,4 @@
-//! Deletes all rows and records of a sync for the run's connection (APP-31).
+//! Deletes all rows and records of a sync for the run's connection.
 //!
 //! The deletion of each page of rows is recorded before the table changes, so that a run which is saving one of them
 //! notices, and deletes it again. The `gone` entries stay until the table has followed, so a run that fails can simply

@@ -17,7 +17,7 @@
 //!
 //! The host recognizes a sync's statements by the steps on entries around them (`host/wasm/src/syncs.rs`).
 //!
-//! `sync.rs` calls this for webhooks, and `round.rs` for rounds. See docs/design/sync.md.
+//! `sync.rs` calls this for webhooks, and `round.rs` for rounds.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

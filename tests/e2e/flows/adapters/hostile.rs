@@ -258,7 +258,7 @@ mod extended {
         process.kill().await?;
         let ((), longest) = outcome?;
         println!("{:?}, and the canaries took up to {longest:?}", usage?);
-        let bound = Duration::from_millis(Envelope::CERTIFIED.discovery_ms + Envelope::CERTIFIED.service_gap_ms);
+        let bound = Duration::from_millis(Envelope::DEFAULT.discovery_ms + Envelope::DEFAULT.service_gap_ms);
         assert!(longest.iter().all(|time| *time <= bound), "the canaries of {ADAPTERS:?} took up to {longest:?}");
         Ok(())
     }

@@ -96,7 +96,6 @@ async fn stale_pause_command_leaves_a_closed_gate() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn second_click_and_reload_show_that_a_link_has_connected() -> anyhow::Result<()> {

@@ -308,7 +308,6 @@ fn sent_unanswered(history: &[Scenario], bytes: u32) -> usize {
     model.attempts.len()
 }
 
-// LAN-9
 #[test]
 fn refusals_that_load_did_not_cause_back_nothing_up() {
     for (poison_share, wait_ms_max) in [(0.1, 5_000), (0.25, 5_000), (0.5, 15_000)] {

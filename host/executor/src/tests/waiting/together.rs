@@ -283,7 +283,6 @@ async fn timeout_of_a_wait_is_not_taken_for_a_sleep() {
     assert_eq!(env.state().await, WorkState::Waiting);
 }
 
-// CHD-1, STP-11
 #[tokio::test]
 async fn short_run_stays_in_memory_between_the_results_of_its_children() {
     const CHILDREN: u32 = 5;

@@ -134,7 +134,7 @@ impl StepOnRecords<'_> {
     }
 
     /// Returns the scopes whose writes are ordered with this step's, and the tenant's accounts if they matter. Returns
-    /// the step's error if the connection of the run or of the step may no longer make this call (APP-26).
+    /// the step's error if the connection of the run or of the step may no longer make this call.
     async fn household(
         &self,
         tx: &mut Transaction<'_>,

@@ -213,7 +213,6 @@ async fn sync_stores_entries_only_while_its_connection_stays() {
     assert!(is_stored(&late, "sync:item/gone/1").await);
 }
 
-// APP-31, REC-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn round_that_the_tenant_begins_for_a_connection_is_one_of_both() {

@@ -150,7 +150,6 @@ async fn run_that_was_given_up_is_replayed_by_its_id() {
     assert_eq!(fixture.replay(replay_target(&fixture, first).await).await, ReplayOutcome::Cancelled(first));
 }
 
-// RUN-5, RUN-7
 #[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_a_run_that_has_succeeded_is_another_run() {

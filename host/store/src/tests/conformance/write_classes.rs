@@ -209,7 +209,7 @@ async fn service_windows_are_listed_by_gap_and_kept_for_a_week() {
             discovery_max_ms: 1,
             tenant,
             destination,
-            load: Envelope::CERTIFIED.load,
+            load: Envelope::DEFAULT.load,
         }
     };
     for day_and_gap in [(0, 900), (2, 5), (3, 70), (8, 10)] {
