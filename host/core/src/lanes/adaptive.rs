@@ -26,6 +26,9 @@
 //! A *rest* is a number of rounds without a trial. An *outage* is a time in which the API fails whatever the load, so a
 //! lower limit is no remedy for it. After a series of failures, a circuit breaker outside this file stops all attempts
 //! but one or two *probes*, until those succeed.
+//!
+//! A round's latency includes the host's own work, so the limit also stops growing when the host is the bottleneck. The
+//! minimum latency would say little, because one API has both quick and slow endpoints.
 
 mod fast_start;
 
