@@ -77,7 +77,7 @@ const FIND_LOW_CONTRAST: &str = r#"
     return violations;
 "#;
 
-/// Script that defines `visit` and `press`.
+/// Script that defines `visit`, `press` and `pressAll`.
 const DIALOGS: &str = include_str!("console/dialogs.js");
 
 /// Script that lists the tables that are wider than the page.

@@ -84,6 +84,14 @@ async fn demo_ignores_its_surroundings_and_suggests_commands_that_work() -> anyh
     let console = demo.after("its console is at http://").await?;
     let address = console.split('/').next().context("no address")?.parse()?;
     assert_eq!(forebay_testkit::http::get(address, "/console/").await?.status, 200);
+    // The console's search finds an order by its number, whether it has been delivered or still waits.
+    let token = console.split_once("#token=").context("no token")?.1;
+    for search in ["events?key=1000", "runs?waiting_for=1300"] {
+        let request = http::Request::get(format!("/api/v1/{search}")).header("host", "localhost");
+        let request = request.header("authorization", format!("Bearer {token}")).body(Default::default())?;
+        let found = forebay_testkit::http::Connection::open(address).await?.send(request).await?.json()?;
+        assert!(found["items"][0].is_object(), "{search}: {found}");
+    }
     for _ in 0..2 {
         let args = demo.after(&format!("{} ", paths::binary().display())).await?;
         let output = Command::new(paths::binary()).args(args.split(' ')).output().await?;

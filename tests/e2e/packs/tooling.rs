@@ -407,7 +407,9 @@ async fn drain_checks_a_run_with_the_state_that_it_has_recorded() -> anyhow::Res
 async fn drain_blames_the_changed_write_of_a_race() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
     // The wait loses the race and is withdrawn. The write changes within the race, or after it.
-    let within = json!([{"race": [wait_for("a"), write("/pay{setting}")]}, wait_for("b")]);
+    let mut pay = write("/pay{setting}");
+    pay["call"]["body"] = "amount=7".into();
+    let within = json!([{"race": [wait_for("a"), pay]}, wait_for("b")]);
     let after = json!([{"race": [wait_for("c"), write("/same")]}, write("/pay{setting}"), wait_for("d")]);
     start_waiting(&host, "within", within, 3).await?;
     start_waiting(&host, "after", after, 4).await?;
@@ -417,6 +419,9 @@ async fn drain_blames_the_changed_write_of_a_race() -> anyhow::Result<()> {
     let shown =
         Vec::from_iter(conflicts.map(|it| json!([it["step"], it["recorded"]["request"], it["requested"]["request"]])));
     assert_eq!(shown, [json!([1, "POST /pay", "POST /pay2"]), json!([2, "POST /pay", "POST /pay2"])], "{report}");
+    for side in ["recorded", "requested"] {
+        assert!(report["conflicts"][0][side]["body"].to_string().contains("amount=7"), "{report}");
+    }
     Ok(())
 }
 

@@ -45,3 +45,30 @@ window.press = async (name, fill = () => {}) => {
   await new Promise((resolve) => dialog.addEventListener("close", resolve));
   return outcome;
 };
+
+/**
+ * Fills in and submits every dialog of `view`, other than those in `skipped`. Returns the names of their buttons, and
+ * the responses in which the host has refused the token.
+ */
+window.pressAll = async (view, skipped) => {
+  const [pressed, refusals, original] = [[], [], fetch];
+  window.fetch = async (url, request) => {
+    const response = await original(url, request);
+    const text = request.method === "GET" ? "" : await response.clone().text();
+    if (text.includes('"code":"forbidden"')) refusals.push(`${pressed.at(-1)}: ${text}`);
+    return response;
+  };
+  const fill = (form) => {
+    form.noValidate = true;
+    for (const input of form.querySelectorAll("input:read-write")) input.value = input.type === "number" ? 172800 : "x";
+  };
+  for (;;) {
+    // The buttons that remove others, such as the one that deletes a tenant, are at the top.
+    const name = (await visit(view)).findLast((name) => ![...pressed, ...skipped].includes(name));
+    if (!name) break;
+    pressed.push(name);
+    await press(name, fill);
+  }
+  window.fetch = original;
+  return { pressed, refusals };
+};

@@ -71,6 +71,15 @@ impl Scene {
     async fn buttons(&self, view: &str) -> anyhow::Result<Value> {
         self.browser.run(&format!("return visit('{view}')")).await
     }
+
+    /// Submits every dialog of `view`, asserts that the host refuses none, and returns their number.
+    async fn press_all(&self, view: &str) -> anyhow::Result<usize> {
+        // The first would end the session, and the second takes the name of any destination.
+        let skipped = json!(["acme/admin Revoke…", "Set a gate…"]);
+        let result = self.browser.run(&format!("return pressAll('{view}', {skipped})")).await?;
+        assert_eq!(result["refusals"], json!([]), "{view}");
+        Ok(result["pressed"].as_array().map_or(0, Vec::len))
+    }
 }
 
 fn waiting_run() -> Value {
@@ -116,4 +125,52 @@ async fn tenant_is_offered_only_what_is_its_own() -> anyhow::Result<()> {
     assert_eq!(scene.buttons("/runs?status=waiting").await?, json!(["Cancel all…", "Cancel 1 run…"]));
     assert_eq!(scene.browser.run("return press('Cancel all…')").await?, "1 run cancelled.");
     scene.browser.close().await
+}
+
+mod extended {
+    use super::*;
+
+    /// Each role submits every dialog that it is offered, and the host refuses none for lack of rights.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser"]
+    async fn no_role_is_offered_a_button_that_is_refused() -> anyhow::Result<()> {
+        let scene = Scene::start().await?;
+        let views = [
+            "/runs?status=waiting",
+            "/messages?state=scheduled",
+            "/destinations/acme.limited",
+            "/credentials",
+            "/tokens",
+            "/operations",
+            "/tenants/held",
+            "/tenants/acme",
+        ];
+        // Those who can destroy more of the scene come later.
+        let tokens: [(&str, &[&str]); 9] = [
+            ("?tenant=acme", &["read", "send"]),
+            ("?tenant=acme", &["monitor", "connect"]),
+            ("?tenant=acme", &["application"]),
+            ("?tenant=acme", &["operate"]),
+            ("?tenant=acme", &["admin"]),
+            ("", &["read", "send"]),
+            ("", &["monitor", "connect"]),
+            ("", &["operate"]),
+            ("", &["application"]),
+        ];
+        call(&scene.harness, 200, "POST packs/scripted/activate", json!({"generation": "none"})).await?;
+        scene.sign_in("", &["deploy"]).await?;
+        scene.press_all("/packs").await?;
+        call(&scene.harness, 200, "POST packs/scripted/activate", json!({"generation": 2})).await?;
+        let mut counts = Vec::new();
+        for (query, roles) in tokens {
+            scene.sign_in(query, roles).await?;
+            let mut count = 0;
+            for view in views {
+                count += scene.press_all(view).await?;
+            }
+            counts.push(count);
+        }
+        assert!(counts[1..].iter().all(|count| *count > 0), "{counts:?}");
+        scene.browser.close().await
+    }
 }

@@ -3,6 +3,7 @@
 use forebay_testkit::http::{Connection, post};
 
 use super::*;
+use crate::support::cli;
 use crate::support::harness::UNREACHABLE_URL;
 
 const HEALTHY: &str = "Nothing needs attention";
@@ -74,6 +75,7 @@ async fn replayed_and_continued_runs_are_counted_once() -> anyhow::Result<()> {
     assert!(counts.contains("succeeded 2") && counts.contains("failed 1"), "{counts}");
     screen.browser.screenshot("counts").await?;
     assert_eq!(screen.harness.admin().metric(r#"forebay_runs{status="failed"}"#).await?, Some(1.0));
+    assert_eq!(cli::json(&screen.harness, &["status", "--json"]).1["runs"]["failed"], 1);
     screen.browser.close().await
 }
 
