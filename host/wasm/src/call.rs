@@ -44,6 +44,8 @@ const LIFT_OVERHEAD_BYTES: usize = 1024 * 1024;
 /// The engine and the host-wide limits that every call shares.
 pub(super) struct InstancePool {
     pub(super) engine: Engine,
+    /// See [`growth_bytes_max`](super::engine::growth_bytes_max).
+    pub(super) growth_bytes_max: u64,
     pub(super) permits: Arc<Semaphore>,
     /// Shares half of the instances between tenants. A tenant that is below its guaranteed share may overdraw this
     /// semaphore, and the other half of the instances is there to cover that.
@@ -114,8 +116,7 @@ impl PermitSource {
         let Caller { tenant, pack, .. } = self.caller.clone();
         let charge = Charge::new(Arc::clone(&self.pool.memory), tenant, pack, self.image_bytes);
         state.memory.charge = Some(Arc::clone(&charge));
-        let guest =
-            async { Ok(invoke(Call::instantiate(&self.pool.engine, linked, state, deadline, permits).await?).await) };
+        let guest = async { Ok(invoke(Call::instantiate(&self.pool, linked, state, deadline, permits).await?).await) };
         self.compute(&charge, deadline, &limits, pin!(guest)).await?
     }
 
@@ -143,14 +144,14 @@ pub(super) struct Call {
 
 impl Call {
     async fn instantiate(
-        engine: &Engine,
+        pool: &InstancePool,
         linked: &LinkedComponent,
         state: CallState,
         deadline: &Deadline,
         permits: Permits,
     ) -> Result<Self, Failure> {
         let limits = state.manifest.limits;
-        let mut store = Occupant::new(engine, state);
+        let mut store = Occupant::new(&pool.engine, state, pool.growth_bytes_max);
         let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
         store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
         let instantiation = async {

@@ -45,6 +45,8 @@ pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
 /// pages that the instance has written. Elsewhere it is the start of the memory, which holds a Rust pack, or the
 /// JavaScript engine's stack, static data and arena.
 pub(super) const KEPT_BYTES_MAX: u64 = 512 * 1024;
+/// See [`growth_bytes_max`]. An instance that grows by more pays more for its own page faults than for an empty slot.
+const GROWTH_BYTES_MAX: u64 = 1024 * 1024;
 const WASM_PAGE_BYTES: u64 = 64 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
 /// Once this many slots are idle, a generation takes over one of them, instead of a slot that has never been used.
@@ -144,6 +146,17 @@ fn slots(options: &GuestOptions) -> u32 {
 fn kept_bytes(options: &GuestOptions) -> u64 {
     let pages = options.budget_bytes / u64::from(slots(options)) / WASM_PAGE_BYTES;
     KEPT_BYTES_MAX.min(pages * WASM_PAGE_BYTES)
+}
+
+/// Returns by how much an instance may grow and still leave its pages in its slot (see [`slots`](super::slots)).
+///
+/// Those pages come on top of [`kept_bytes`], so they get what that leaves of the slot's part of the budget.
+pub(super) fn growth_bytes_max(options: &GuestOptions) -> u64 {
+    if !PoolingAllocationConfig::is_pagemap_scan_available() {
+        // A slot then keeps only the start of its memory.
+        return u64::MAX;
+    }
+    GROWTH_BYTES_MAX.min(options.budget_bytes / u64::from(slots(options)) - kept_bytes(options))
 }
 
 fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {

@@ -93,6 +93,7 @@ impl GuestHost {
     pub fn start(options: GuestOptions, env: Env) -> Result<Self, LoadError> {
         let engine = engine::start(&options)?;
         let pool = InstancePool {
+            growth_bytes_max: engine::growth_bytes_max(&options),
             permits: Arc::new(Semaphore::new(options.instances_max as usize)),
             // Tenants may overdraw this to get their guaranteed shares, which the other half of the instances covers.
             shares: FairSemaphore::new(options.instances_max as usize / 2, TenantDirectory::default()),
@@ -207,7 +208,7 @@ pub(super) fn link_and_validate(
     let component_type = component.component_type();
     check::check_declared(component_type.imports(engine).map(|(name, _)| name), &manifest.imports)?;
     let linked = link(engine, &manifest.imports, component).map_err(mismatch_error)?;
-    let mut store = Occupant::new(engine, CallState::for_trial(manifest));
+    let mut store = Occupant::new(engine, CallState::for_trial(manifest), 0);
     store.set_fuel(manifest.limits.fuel.min(TRIAL_FUEL_MAX)).map_err(mismatch_error)?;
     let instance = linked
         .instance_pre()

@@ -99,7 +99,8 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
     let values = readings.iter().map(|reading| &reading.value).chain([&state]).flatten();
     let argument_bytes = (event.body.len() + values.map(Vec::len).sum::<usize>()) as u64;
     let call = async move {
-        let result = connector.forebay_connector_flow().call_run(&mut *store, &event, state.as_deref(), &readings).await;
+        let result =
+            connector.forebay_connector_flow().call_run(&mut *store, &event, state.as_deref(), &readings).await;
         let fuel = end_segment(store.as_context_mut());
         let StepState { count, mut commands, .. } = store.data_mut().steps.take().expect("set before the call");
         let outcome = match result {

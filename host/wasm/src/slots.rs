@@ -2,7 +2,8 @@
 //!
 //! The pool resets a slot by restoring the pages that the instance has written, and frees those beyond its budget. It
 //! looks for them only up to the size of that instance. The pages that it has kept for a larger one would stay forever,
-//! and add up over ever smaller instances. So after an instance that has grown much, the idle slots are emptied.
+//! and add up over ever smaller instances. So after an instance that has grown by more than a slot can spare, the idle
+//! slots are emptied. Most instances do not grow at all.
 
 use std::ops::{Deref, DerefMut};
 
@@ -10,21 +11,20 @@ use wasmtime::{Engine, Store};
 
 use super::imports::CallState;
 
-/// The most by which an instance may grow, and leave its pages in its slot.
-pub(super) const GROWTH_BYTES_MAX: u64 = 1024 * 1024;
-
 /// The store of one instance, which occupies a slot until it is dropped.
 pub(super) struct Occupant {
     store: Store<CallState>,
+    growth_bytes_max: u64,
     /// Declared after `store`, so that the slot is idle when this is dropped.
     cleanup: Option<EmptyIdleSlots>,
 }
 
 impl Occupant {
-    pub(super) fn new(engine: &Engine, state: CallState) -> Self {
+    /// Creates a store that may leave its pages in its slot unless it grows by more than `growth_bytes_max`.
+    pub(super) fn new(engine: &Engine, state: CallState, growth_bytes_max: u64) -> Self {
         let mut store = Store::new(engine, state);
         store.limiter_async(|state| &mut state.memory);
-        Self { store, cleanup: None }
+        Self { store, growth_bytes_max, cleanup: None }
     }
 }
 
@@ -44,7 +44,7 @@ impl DerefMut for Occupant {
 
 impl Drop for Occupant {
     fn drop(&mut self) {
-        if self.store.data().memory.grown_bytes() > GROWTH_BYTES_MAX {
+        if self.store.data().memory.grown_bytes() > self.growth_bytes_max {
             self.cleanup = Some(EmptyIdleSlots(self.store.engine().clone()));
         }
     }

@@ -48,6 +48,10 @@ fn all_slots_together_keep_no_more_than_the_budget() {
             ..options(PathBuf::new())
         };
         assert_eq!(kept_bytes(&options), kept_kib * 1_024, "{budget_mib} MiB, {parked_max} parked");
+        if PoolingAllocationConfig::is_pagemap_scan_available() {
+            let slot_bytes = kept_bytes(&options) + growth_bytes_max(&options);
+            assert!(slot_bytes * u64::from(slots(&options)) <= options.budget_bytes);
+        }
     }
 }
 
@@ -177,7 +181,7 @@ mod linux {
     use super::*;
     use crate::imports::CallState;
     use crate::limits::MemoryLimiter;
-    use crate::slots::{GROWTH_BYTES_MAX, Occupant};
+    use crate::slots::Occupant;
     use crate::tests::example;
 
     const PAGES_MAX: usize = 1_024;
@@ -221,7 +225,7 @@ mod linux {
         let manifest = Arc::new(example("hello").manifest);
         let mut slots = Vec::new();
         for pages in (KEPT_PAGES..=PAGES_MAX).rev().step_by(KEPT_PAGES) {
-            let mut store = Occupant::new(&engine, CallState::for_trial(&manifest));
+            let mut store = Occupant::new(&engine, CallState::for_trial(&manifest), growth_bytes_max(&few_slots()));
             store.set_fuel(1_000_000).unwrap();
             let instance = Instance::new_async(&mut *store, &module, &[]).await.unwrap();
             let memory = instance.get_memory(&mut *store, "memory").unwrap();
