@@ -14,7 +14,9 @@
 // therefore sweeps it away in its first round, and nothing relies on it afterwards.
 //
 // A run records a change, changes the table, and then checks that no other run has recorded a change meanwhile. If one
-// has, it writes the current row and checks again, so the last statement for a key is always the right one.
+// has, it writes the current row and checks again, so the last statement for a key is always the right one. The next
+// round repairs what a failed run has left. One ordering lane would order the changes too, but each webhook would then
+// wait for a round.
 //
 // The host recognizes a sync's statements by the steps on entries around them (host/wasm/src/syncs.rs). It refuses
 // to store a `seen` entry from the moment that the connection begins to disconnect, so nothing can follow its `clear`.

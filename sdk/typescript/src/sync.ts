@@ -9,6 +9,12 @@
 // round began. A row without one is *missing*. Pages can shift while they are read, so missing rows are deleted only
 // once another pass has found none of them.
 //
+// Two passes also agree if the provider is at fault, so a mass deletion needs a confirmation. That is the input of a
+// later round, because one that waited for it would hold back all others, and then act on an old listing.
+//
+// A listed record gets the time at which its round began, because the provider's cursor may read a snapshot from then.
+// sync-table.ts explains why the table converges despite concurrent webhooks.
+//
 // sdk/rust/src/sync.rs keeps the same rows and entries, but marks and sweeps in every round.
 
 import { ambient } from "./ambient.js";
