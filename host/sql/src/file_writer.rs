@@ -114,7 +114,7 @@ fn read_rows(query: &Query, statement: &mut Statement<'_>) -> rusqlite::Result<V
     let mut rows = Vec::new();
     let mut cursor = statement.raw_query();
     while let Some(row) = cursor.next()? {
-        let names = query.sqlite_columns(|| row.as_ref().column_names().into_iter().map(Box::from).collect());
+        let names = query.sqlite_columns(|| row.as_ref().column_names().map(Box::from).collect());
         let mut values = Vec::with_capacity(names.len());
         for index in 0..names.len() {
             values.push(match row.get_ref(index)? {

@@ -20,9 +20,9 @@ use super::visits::Visit;
 use super::{Link, LinkError, Linked, Provider};
 use crate::TenantError;
 use crate::credentials::app_spec::{AppSpec, proof_url};
-use crate::credentials::changes::refused;
 use crate::credentials::forms::FormError;
 use crate::credentials::phases::Progress;
+use crate::credentials::revealed::refused;
 use crate::credentials::{CredentialId, Credentials};
 
 type Fields = BTreeMap<String, String>;
