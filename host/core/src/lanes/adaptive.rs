@@ -484,7 +484,8 @@ impl AdaptiveLimit {
         let is_lowered =
             self.limit < self.initial || (self.limit == self.initial && self.reason == LimitReason::Overload);
         if !is_lowered {
-            let (record, first_epoch) = (std::mem::take(&mut self.record), self.first_epoch);
+            let record = std::mem::take(&mut self.record);
+            let first_epoch = self.first_epoch;
             self.restart(self.initial, self.max);
             (self.record, self.first_epoch) = (record, first_epoch);
         } else if let Some(lowering) = self.lowering.as_mut().filter(|lowering| lowering.limit > self.initial) {
