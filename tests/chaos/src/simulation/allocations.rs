@@ -34,15 +34,15 @@ use super::{libc, script};
 const BUDGETS: [Budget; 2] = [
     Budget {
         flows: 1,
-        webhook: Allocated { count: 946, bytes: 310_000 },
-        step: Allocated { count: 417, bytes: 161_400 },
-        // The driver of SQLite allocates whenever it has to wait for its thread, which depends on the real machine.
+        webhook: Allocated { count: 671, bytes: 240_100 },
+        step: Allocated { count: 318, bytes: 139_600 },
+        // A read of SQLite allocates whenever it has to wait for its thread, which depends on the real machine.
         margin_percent: 15,
     },
     Budget {
         flows: 32,
-        webhook: Allocated { count: 315, bytes: 146_400 },
-        step: Allocated { count: 240, bytes: 120_900 },
+        webhook: Allocated { count: 283, bytes: 137_200 },
+        step: Allocated { count: 222, bytes: 116_600 },
         margin_percent: 5,
     },
 ];
