@@ -87,7 +87,12 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     // Loading has turned the `[forward]` table into a built-in pack, whose route says which secrets the provider needs.
     for route in config.forwards.iter().flat_map(|pack| &pack.manifest.routes) {
         if let Some(name) = route.verification.secret() {
-            secrets.require(name.as_str(), SECRET_ENV_VAR)?;
+            if matches!(route.handshake, Some(Handshake::Notion)) {
+                // The secret arrives with the provider's first request, so the host has to start without it.
+                secrets.import(name.as_str(), SECRET_ENV_VAR)?;
+            } else {
+                secrets.require(name.as_str(), SECRET_ENV_VAR)?;
+            }
         } else if std::env::var_os(SECRET_ENV_VAR).is_some() {
             eprintln!("warning: `plain` accepts requests from anyone, and ignores {SECRET_ENV_VAR}");
         }

@@ -197,6 +197,20 @@ async fn command_needs_nothing_but_the_binary() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn command_starts_without_a_secret_that_the_handshake_brings() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut command = Command::new(paths::binary());
+    command.args("forward notion --to http://127.0.0.1:1/ --intake 127.0.0.1:0 --admin 127.0.0.1:0".split(' '));
+    let mut host = command.current_dir(&directory).kill_on_drop(true).stdout(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(host.stdout.take().unwrap()).lines();
+    let url: http::Uri = lines.next_line().await?.unwrap().trim_start_matches("Webhook URL: ").parse()?;
+    let mut connection = Connection::open(url.authority().unwrap().as_str().parse()?).await?;
+    let response = connection.call("POST", url.path(), &json!({"verification_token": "secret_abc"})).await?;
+    assert_eq!(response.status, 200);
+    Ok(host.kill().await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pending_events_follow_a_corrected_url() -> anyhow::Result<()> {
     let (directory, sink) = (tempfile::tempdir()?, Sink::start().await?);
     let start = async |port: u16| {
