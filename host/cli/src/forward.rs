@@ -87,8 +87,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     // Loading has turned the `[forward]` table into a built-in pack, whose route says which secrets the provider needs.
     for route in config.forwards.iter().flat_map(|pack| &pack.manifest.routes) {
         if let Some(name) = route.verification.secret() {
-            if matches!(route.handshake, Some(Handshake::Notion)) {
-                // The secret arrives with the provider's first request, so the host has to start without it.
+            if route.handshake.as_ref().is_some_and(Handshake::offers_secret) {
+                // The host has to start without the secret in order to receive it.
                 secrets.import(name.as_str(), SECRET_ENV_VAR)?;
             } else {
                 secrets.require(name.as_str(), SECRET_ENV_VAR)?;

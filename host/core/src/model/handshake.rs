@@ -45,6 +45,11 @@ pub enum Handshake {
 }
 
 impl Handshake {
+    /// Returns `true` if the provider's first request brings the route's secret, for an administrator to store.
+    pub fn offers_secret(&self) -> bool {
+        matches!(self, Handshake::Notion)
+    }
+
     /// Returns the secret required in addition to the route's, if any.
     pub fn secret(&self) -> Option<&SecretName> {
         match self {
