@@ -451,7 +451,7 @@ impl Engine {
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load };
         let outcome = report.result.outcome();
-        let ended_sleep = claim.sleep.filter(|_| outcome == Outcome::HandedOff);
+        let ended_sleep = if outcome == Outcome::HandedOff { claim.sleep } else { None };
         let record = OutcomeRecord {
             id: claim.message.id,
             generation: claim.message.generation(),

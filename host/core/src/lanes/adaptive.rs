@@ -327,8 +327,10 @@ impl AdaptiveLimit {
 
     /// Doubles the limit if that is due. Returns `true` if it has.
     pub(super) fn grow(&mut self, now: Timestamp) -> bool {
-        let is_due = self.grows_at().is_some_and(|at| at <= now);
-        let Some(start) = self.fast_start.as_mut().filter(|_| is_due) else { return false };
+        if self.grows_at().is_none_or(|at| at > now) {
+            return false;
+        }
+        let Some(start) = &mut self.fast_start else { return false };
         // The epoch stays, because the overloads of the whole start count against the limit that it has reached.
         self.limit = start.double(&mut self.record, self.limit, now);
         self.reason = self.raised_reason(self.limit);
@@ -607,8 +609,10 @@ impl AdaptiveLimit {
     ///
     /// Throughput is the limit divided by the latency, so it has followed the limit if the latency has hardly changed.
     fn judge_round(&mut self, latency_seconds: f64, timeout_share: f64) {
-        let start = self.fast_start.take().filter(|_| self.limit > self.initial);
-        if let Some(capacity) = start.and_then(|start| start.capacity(self.limit, latency_seconds)) {
+        if let Some(start) = self.fast_start.take()
+            && self.limit > self.initial
+            && let Some(capacity) = start.capacity(self.limit, latency_seconds)
+        {
             return self.give_up_growth(capacity.max(self.initial));
         }
         let current = Baseline { limit: self.limit, latency_seconds };
