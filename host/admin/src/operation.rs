@@ -126,6 +126,16 @@ impl Content {
         Self::Json { schema, components: Vec::new() }
     }
 
+    /// Returns `true` if an object anywhere in the schema has a field called `name`.
+    pub(crate) fn has_field(&self, name: &str) -> bool {
+        fn declares(schema: &Value, name: &str) -> bool {
+            let parts = schema.as_object().into_iter().flat_map(|keywords| keywords.values());
+            let mut parts = parts.chain(schema.as_array().into_iter().flatten());
+            schema["properties"].get(name).is_some() || parts.any(|part| declares(part, name))
+        }
+        matches!(self, Self::Json { schema, components } if declares(&json!([schema, components]), name))
+    }
+
     /// Returns a JSON object whose fields the document does not list.
     pub(crate) fn any_object(name: &str, description: &str) -> Self {
         Self::inline(json!({"title": name, "description": description, "type": "object", "additionalProperties": true}))
@@ -368,7 +378,7 @@ impl Operation {
                 return Err(ApiError::Forbidden(option.requirement()));
             }
         }
-        tenant_rights::check_options(caller, self.id, query, json)
+        tenant_rights::check_options(caller, self, query, json)
     }
 
     /// Returns the request body and the responses other than errors.

@@ -21,7 +21,7 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::work_item::WorkType;
-use forebay_publisher::destinations::{KeyRule, StoredKeys};
+use forebay_publisher::destinations::{SCHEMA, StoredKeys};
 use forebay_store::{RowId, ScheduleId, StoredRun};
 use forebay_tenants::Access;
 use serde_json::{Map, Value};
@@ -29,6 +29,7 @@ use serde_json::{Map, Value};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
+use crate::operation::Operation;
 use crate::scope::Caller;
 
 /// The options of `set_credential` and `patch_credential`.
@@ -40,7 +41,7 @@ const CREDENTIAL_OPTIONS: &str = "tenant create_only type preset token username 
     access_token_pointer refresh_token_pointer expiry_pointer expiry_unit jwt_claims jwt_header jwt_lifetime_s \
     installation_id installation_token_url installations_url";
 
-/// The operations whose body has a destination's keys, each of which declares whether a tenant's token may set it.
+/// The operations whose body is a destination's keys, which [`check_destination_keys`] compares with the stored ones.
 const DESTINATION_OPERATIONS: [&str; 2] = ["put_destination", "patch_destination"];
 
 /// The operations that a tenant's token may call if it has their role, each with the query parameters and body fields
@@ -137,17 +138,17 @@ fn is_listed(options: &str, name: &str) -> bool {
 
 /// Fails if a tenant's token sets an option that is not listed. Clients send `false`, null or `[]` for one that they
 /// do not use.
-pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json: &[u8]) -> Result<(), ApiError> {
+pub(crate) fn check_options(caller: &Caller, operation: &Operation, query: &str, json: &[u8]) -> Result<(), ApiError> {
     if caller.tenant.is_none() {
         return Ok(());
     }
-    let options = ALLOWED.iter().find(|(id, _)| *id == operation).map_or("", |(_, options)| options);
+    let options = ALLOWED.iter().find(|(id, _)| *id == operation.id).map_or("", |(_, options)| options);
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         if value != "false" && !is_listed(options, &name) {
-            return caller.require_host(&format!("set `{}`", quotable(&name)));
+            return refuse_option(caller, operation, &name);
         }
     }
-    if json.is_empty() {
+    if json.is_empty() || DESTINATION_OPERATIONS.contains(&operation.id) {
         return Ok(());
     }
     let body: Value =
@@ -155,24 +156,32 @@ pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json:
     for (name, value) in body.as_object().into_iter().flatten() {
         let is_unused =
             matches!(value, Value::Null | Value::Bool(false)) || value.as_array().is_some_and(Vec::is_empty);
-        let is_own_key = DESTINATION_OPERATIONS.contains(&operation) && KeyRule::Tenant.applies_to(name);
-        if !is_unused && !is_own_key && !is_listed(options, name) {
-            return caller.require_host(&format!("set `{}`", quotable(name)));
+        if !is_unused && !is_listed(options, name) {
+            return refuse_option(caller, operation, name);
         }
     }
     Ok(())
 }
 
+/// Refuses an option that is not listed. One that does not exist is a mistake, which no other token would avoid.
+fn refuse_option(caller: &Caller, operation: &Operation, name: &str) -> Result<(), ApiError> {
+    if operation.has_query_parameter(name) || operation.body.as_ref().is_some_and(|body| body.has_field(name)) {
+        caller.require_host(&format!("set `{}`", quotable(name)))
+    } else {
+        Err(ApiError::Invalid(format!("unknown field or parameter `{}`", quotable(name))))
+    }
+}
+
 /// Fails if a tenant's token changes a key of its destination that only an operator may.
 ///
-/// [`check_options`] is not enough for this. A preset can add a key that the request does not name. A replacement can
-/// also remove a key by omitting it.
+/// The request alone does not tell: a preset can add a key that it does not name, a replacement can remove one by
+/// omitting it, and a key can be sent back unchanged. Validation refuses a new key that does not exist.
 pub(crate) fn check_destination_keys(
     caller: &Caller,
     old: &StoredKeys,
     new: &Map<String, Value>,
 ) -> Result<(), ApiError> {
-    for key in old.values.keys().chain(new.keys()) {
+    for key in old.values.keys().chain(new.keys().filter(|key| SCHEMA["properties"].get(key).is_some())) {
         if old.values.get(key) != new.get(key) && !old.is_open_to_tenant(key) {
             caller.require_host(&format!("add, change or remove the destination's `{}`", quotable(key)))?;
         }

@@ -268,7 +268,7 @@ impl DestinationRegistry {
     }
 
     /// Describes a destination that is configured, has a stored `row`, or both.
-    fn status(&self, name: DestinationName, row: Option<&DestinationRow>) -> DestinationStatus {
+    pub fn status(&self, name: DestinationName, row: Option<&DestinationRow>) -> DestinationStatus {
         let DestinationDeps { configured, in_flight_max, .. } = &self.shared.deps;
         let (origin, destination, error) = match (configured.get(&name), row.filter(|row| !row.removed)) {
             (Some(destination), set) => {
@@ -281,7 +281,7 @@ impl DestinationRegistry {
             },
             (None, None) => (DestinationOrigin::Removed, None, None),
         };
-        let own_keys = row.filter(|_| name.is_owned()).and_then(|row| StoredKeys::parse(&row.document));
+        let own_keys = row.filter(|row| row.name.is_owned()).and_then(|row| StoredKeys::parse(&row.document));
         DestinationStatus {
             name,
             origin,

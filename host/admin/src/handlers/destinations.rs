@@ -189,19 +189,25 @@ async fn set(
     let current = &stored.values;
     let mut document = update(current.clone());
     document.remove(TENANT_KEYS);
+    for value in document.values_mut() {
+        convert_whole_floats(value);
+    }
     restore_shown(current, &mut document);
     // A preset is a named set of defaults for one provider's API. It fills in the keys that the document lacks.
     let preset = ApiPreset::expand_destination(name.as_str(), &mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
+    // A default that is sent back as it was shown stays a default. Stored as a value, it would no longer follow the keys
+    // from which it is derived, and would count as a change that a tenant may not make.
+    if let Some(api::DestinationSettings(shown)) = registry.status(name.clone(), live_row).settings {
+        document.retain(|key, value| current.contains_key(key) || shown.get(key) != Some(value));
+    }
     tenant_rights::check_destination_keys(caller, &stored, &document)?;
     if let Some(tenant) = &caller.tenant {
         check_new_references(registry.tenants(), tenant, current, &document)?;
     }
     let kept = preset.and_then(|preset| describe_kept(preset, current, &document));
     record_tenant_keys(caller, &stored, &mut document);
-    let mut document = Value::Object(document);
-    convert_whole_floats(&mut document);
-    let document = document.to_string();
+    let document = Value::Object(document).to_string();
     let to_error = |problems: Vec<String>| ApiError::Unprocessable(problems.join("; "));
     let (destination, mut notes) = registry.check(&name, &document).map_err(to_error)?;
     notes.extend(kept);

@@ -56,6 +56,9 @@ pub enum UrlError {
     /// A base URL has a character that a paste has brought along, and that its reader cannot see.
     #[error("has an invisible character or a special space, U+{0:04X}: type the URL again")]
     Invisible(u32),
+    /// A base URL was copied from an output that hides its path.
+    #[error("has `/…`, which stands for a hidden path: give the whole URL")]
+    Redacted,
 }
 
 /// The host of a URL.
@@ -208,13 +211,16 @@ pub fn parse(text: &str) -> Result<Uri, UrlError> {
 ///
 /// # Errors
 ///
-/// As for [`parse`], and if the query has too many parameters or the text has an invisible character.
+/// As for [`parse`], and if the query has too many parameters or the text is not what its author has meant to paste.
 pub fn parse_base(text: &str) -> Result<Uri, UrlError> {
     let is_invisible = |character: char| {
         character.is_whitespace() && !character.is_ascii() || "\u{ad}\u{200b}\u{2060}\u{feff}".contains(character)
     };
     if let Some(character) = text.chars().find(|character| is_invisible(*character)) {
         return Err(UrlError::Invisible(character.into()));
+    }
+    if text.contains("/…") {
+        return Err(UrlError::Redacted);
     }
     let url = parse(text)?;
     let parameters = url.query().unwrap_or_default().split(['&', ';']).count();
@@ -513,6 +519,9 @@ mod tests {
             ("https://a.example/hook\u{a0}", Err(UrlError::Invisible(0xa0))),
             ("https://a.example/?key=\u{200b}1", Err(UrlError::Invisible(0x200b))),
             ("\u{feff}https://a.example/", Err(UrlError::Invisible(0xfeff))),
+            ("https://a.example/…", Err(UrlError::Redacted)),
+            ("https://a.example/…/v2", Err(UrlError::Redacted)),
+            ("https://a.example/…?key=1", Err(UrlError::Redacted)),
             ("https://a.example/köln", Ok(())),
         ] {
             assert_eq!(parse_base(text).map(drop), expected, "{text:?}");

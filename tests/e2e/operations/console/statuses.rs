@@ -121,7 +121,7 @@ async fn event_shows_the_status_of_its_run() -> anyhow::Result<()> {
 #[ignore = "needs browser"]
 async fn lane_is_failing_until_it_delivers() -> anyhow::Result<()> {
     let screen = Screen::start().await?;
-    let url = screen.harness.admin().get("/api/v1/destinations/sink").await?["settings"]["url"].take();
+    let url = format!("http://{}/", screen.harness.sink.address());
     let mut spec = json!({"url": url, "retry_initial_ms": 20, "retry_max_ms": 50, "attempts_max": 1_000});
     // The message that gets this status ends at once, which leaves its lane empty.
     spec["permanent_statuses"] = json!(["410"]);
@@ -157,7 +157,7 @@ async fn lane_is_failing_until_it_delivers() -> anyhow::Result<()> {
 #[ignore = "needs browser"]
 async fn destination_is_healthy_once_it_has_recovered() -> anyhow::Result<()> {
     let screen = Screen::start().await?;
-    let url = screen.harness.admin().get("/api/v1/destinations/sink").await?["settings"]["url"].take();
+    let url = format!("http://{}/", screen.harness.sink.address());
     let spec = json!({"url": url, "retry_initial_ms": 20, "retry_max_ms": 50, "in_flight_messages": 64});
     screen.call("PUT destinations/crm", spec).await?;
     screen.harness.sink.set_reply(Reply::Status(StatusCode::INTERNAL_SERVER_ERROR));

@@ -348,3 +348,44 @@ async fn tenant_cancels_only_the_runs_that_it_has_started() -> anyhow::Result<()
     root.expect(200, &format!("POST {path}/cancel"), Value::Null).await;
     Ok(())
 }
+
+/// A client that reads a destination, changes one key and writes all of them back changes only that key.
+#[tokio::test(flavor = "multi_thread")]
+async fn shown_settings_stay_defaults_when_they_are_written_back() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    let url = format!("{UNREACHABLE_URL}/hooks/secret");
+    let settings = async |line: &str, body| root.expect(200, line, body).await["destination"]["settings"].take();
+    let expected = settings("PUT destinations/demo.fresh", json!({"url": url, "retry_max_ms": 60_000})).await;
+    for (caller, method) in [(&root, "PUT"), (&root, "PATCH"), (&tenant, "PUT"), (&tenant, "PATCH")] {
+        let mut shown = settings("PUT destinations/demo.own", json!({"url": url})).await;
+        assert_ne!(shown["attempts_max"], expected["attempts_max"]);
+        shown["retry_max_ms"] = json!(60_000);
+        let written = caller.expect(200, &format!("{method} destinations/demo.own"), shown).await;
+        assert_eq!(written["destination"]["settings"], expected, "{method}");
+        assert_eq!(written["destination"]["operator_keys"], json!([]), "{method}");
+    }
+    // The hidden path is known only to the destination that has shown it, and only for the same server.
+    let moved = json!({"url": format!("{OTHER_URL}/…")});
+    for (name, body) in [("demo.copy", expected), ("demo.own", moved)] {
+        let refusal = root.expect(422, &format!("PUT destinations/{name}"), body).await;
+        assert!(refusal.to_string().contains("stands for a hidden path"), "{refusal}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn misspelt_option_is_not_blamed_on_the_token() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    for (status, line, body, name) in [
+        (422, "PUT destinations/demo.own", json!({"url": UNREACHABLE_URL, "retry_max": 5_000}), "retry_max"),
+        (400, "POST lanes/gate", json!({"destination": "demo.own", "gate": "paused", "raeson": "x"}), "raeson"),
+        (400, "GET runs?staus=failed", Value::Null, "staus"),
+        (403, "PUT destinations/demo.own", json!({"url": UNREACHABLE_URL, "weight": 2}), "weight"),
+    ] {
+        let refusal = tenant.expect(status, line, body).await;
+        assert!(refusal.to_string().contains(name), "{refusal}");
+    }
+    Ok(())
+}
