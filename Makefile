@@ -26,7 +26,6 @@ export MINUTES ?= 10
 NAME :=
 NAMES :=
 ONLY :=
-PART :=
 export JOBS :=
 export TRACE :=
 
@@ -66,11 +65,11 @@ build: ## Build a debug binary
 	cargo build --locked --package forebay --bin forebay --examples
 	@.ci/cache save
 
-# The tiers are the profiles of .config/nextest.toml. With ONLY, they run nothing but the matching tests.
+# .ci/test defines the tiers. With ONLY, they run nothing but the matching tests.
 .PHONY: test
 test: ## Run the tests that need no database server or browser (ONLY=TEXT selects tests by name)
 ifdef ONLY
-	@.ci/test --only '$(ONLY)' default
+	@.ci/test --only '$(ONLY)' quick
 else
 	@.ci/setup debug packs node nextest downloads
 	@$(MAKE) build
@@ -78,39 +77,25 @@ else
 	@.ci/beside test-quick test-sdk
 endif
 
+CHECK := test lint docs doctests test-ci test-tutorial check-binaries
+TEST_ALL := $(CHECK) test-extended test-residency test-faults test-crates rustdoc test-deploy test-packages
+
 .PHONY: check
 check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console, the tutorial and the built files
-	@$(if $(ONLY),.ci/test --only '$(ONLY)' check,.ci/steps $(PART_1) $(PART_2))
-
-# The parts of `make test-all`. Keep each within 30 minutes on two cores, apart from the last one's release build.
-PARTS := 1 2 3 4 5 6 7 8 9 10 11 12 13
-PART_1 := test lint docs doctests
-PART_2 := test-ci test-tutorial check-binaries
-PART_3 := test-extended-1
-PART_4 := test-extended-2
-PART_5 := test-extended-3
-PART_6 := test-extended-4
-PART_7 := test-extended-5
-PART_8 := test-residency-never
-PART_9 := test-residency-random
-PART_10 := $(addprefix test-faults-,sqlite mariadb oceanbase patroni mariadb-replication galera)
-PART_11 := test-crates rustdoc
-PART_12 := test-deploy
-PART_13 := test-packages
-STEPS = $(foreach part,$(or $(PART),$(PARTS)),$(or $(PART_$(part)),$(error PART must be one of $(PARTS))))
+	@$(if $(ONLY),.ci/test --only '$(ONLY)' check,.ci/steps $(CHECK))
 
 .PHONY: test-all
-test-all: ## Run every test (PART=1 to 13 runs one part)
-	@$(if $(ONLY),.ci/test --only '$(ONLY)' all,.ci/steps $(STEPS))
+test-all: ## Run every test
+	@$(if $(ONLY),.ci/test --only '$(ONLY)' all,.ci/steps $(TEST_ALL))
 
-# The Rust tests of the first tier, those that the second adds, and a fifth of those that the third adds.
-.PHONY: test-quick test-ci
+# The Rust tests of the first tier, those that the second adds, and those that the third adds.
+.PHONY: test-quick test-ci test-extended
 test-quick:
-	@.ci/test default
+	@.ci/test quick
 test-ci:
-	@.ci/test --after default check
-test-extended-%:
-	@.ci/test --after check all 'all()' --partition hash:$*/5
+	@.ci/test --after quick check
+test-extended:
+	@.ci/test --after check all
 
 # A `TestHost` in Rust runs the `forebay` on the PATH.
 test-sdk: export PATH := $(CURDIR)/tests/testkit/prebuilt:$(PATH)
@@ -136,20 +121,18 @@ test-tutorial: build ## Follow the tutorial and the guides as a reader would, an
 	  .ci/loopback node --test --test-reporter spec tests/docs/docs.test.js; fi
 
 .PHONY: test-residency
-test-residency: test-residency-never test-residency-random ## Repeat the flow suites with runs that are replayed after every wait, and after half of them
-test-residency-%:
-	@RESIDENCY=$* .ci/test residency
+test-residency: ## Repeat the flow suites with runs that are replayed after every wait, and after half of them
+	@RESIDENCY=never .ci/test residency
+	@RESIDENCY=random .ci/test residency
 
 # One engine at a time, because two cores cannot keep up with more unoptimized hosts.
 .PHONY: test-faults
 test-faults: ENGINES ?= sqlite mariadb oceanbase patroni mariadb-replication galera
-test-faults: export WITH_OCEANBASE = $(filter oceanbase,$(ENGINES))
 test-faults: ## Inject each kind of fault of the chaos campaign at least once (ENGINES='postgres patroni')
 	@.ci/setup debug packs node postgres mariadb galera patroni $(filter oceanbase,$(ENGINES))
 	@tests/chaos/run build
-	@for engine in $(ENGINES); do ENGINES=$$engine .ci/loopback tests/chaos/run short; done
-test-faults-%:
-	@$(MAKE) test-faults ENGINES=$*
+	@for engine in $(ENGINES); do \
+	  ENGINES=$$engine WITH_OCEANBASE=$$([ $$engine != oceanbase ] || echo 1) .ci/loopback tests/chaos/run short; done
 
 .PHONY: test-deploy
 test-deploy: build ## Follow the deployment guide under systemd, Docker and Compose, in namespaces (needs root)

@@ -1,6 +1,6 @@
 //! Builds the packs of the tests, so that no test has to wait for one. `.ci/test` runs this.
 //!
-//! The arguments are a profile of nextest, and then the languages, `rust` and `typescript`, which are built side by side.
+//! The arguments are a tier of `.ci/test`, and then the languages, `rust` and `typescript`, which are built side by side.
 //! With `--path NAME`, it builds one pack and prints its file.
 
 use anyhow::{Context, bail};
@@ -12,13 +12,12 @@ const FIRST_TIER: &[&str] =
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let first = arguments.next().context("expected a profile or `--path`")?;
+    let first = arguments.next().context("expected a tier or `--path`")?;
     if first == "--path" {
         println!("{}", pack(&arguments.next().context("expected the name of a pack")?).display());
         return Ok(());
     }
-    // The tests are divided into tiers, which are nextest profiles. The first, `default`, needs only some of the packs.
-    let is_first_tier = first == "default";
+    let is_first_tier = first == "quick";
     std::thread::scope(|scope| {
         for argument in arguments {
             let mut names = match argument.as_str() {
