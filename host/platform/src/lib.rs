@@ -1,6 +1,6 @@
 //! What the other crates need from the machine: the operating system, the network and telemetry.
 //!
-//! - Time, randomness, tasks and sockets: [`env`](mod@env) and [`net`].
+//! - Time, randomness, tasks and sockets: [`env`](mod@env), the loop of a periodic [`job`], and [`net`].
 //! - HTTP: the server in [`listener`], and the client with its SSRF guard in [`outbound`].
 //! - Sharing limited resources fairly among tenants: [`quota`], [`semaphore`], [`eviction`] and [`offload`].
 //! - Telemetry: [`trace`], [`recorder`], [`traffic`] and [`rate_limited_log`].
@@ -8,6 +8,7 @@
 
 pub mod env;
 pub mod eviction;
+pub mod job;
 pub mod listener;
 pub mod local_hosts;
 pub mod net;

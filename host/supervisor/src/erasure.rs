@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use forebay_platform::env;
+use forebay_platform::job::Job;
 use forebay_store::{ErasureRound, Store};
-
-use super::job::Job;
 
 /// Interval at which a host looks for an erasure that another has left unfinished, or retries after a failure.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -29,7 +29,6 @@ mod dry_run;
 mod erasure;
 mod error;
 pub mod history;
-mod job;
 mod loader;
 pub mod operational_events;
 mod peers;
@@ -38,6 +37,7 @@ mod pool;
 mod pools;
 mod preconditions;
 mod preview;
+mod probe;
 mod reconciler;
 mod recording;
 mod rehearsal;
@@ -75,6 +75,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_executor::service::WorkItemService;
 use forebay_executor::{ExecuteOptions, Generations, ReadTransport, Residents};
 use forebay_platform::env::{self, Env};
+use forebay_platform::job::Job;
 use forebay_publisher::{Databases, StepLanes};
 use forebay_scheduler::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_store::{Store, StoreError};
@@ -95,10 +96,10 @@ pub use watchdog::Watchdog;
 
 use self::connections::ConnectionRunner;
 use self::erasure::Erasures;
-use self::job::{Job, probe};
 use self::loader::Loader;
 use self::peers::{Peers, Roster};
 use self::pools::Pools;
+use self::probe::probe;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
 pub use self::schedules::SchedulePlanner;
@@ -427,15 +428,9 @@ impl Supervisor {
     }
 
     async fn poll_schedules(&self) {
-        let Shared { options, deps, routes, tick_batches, .. } = &*self.shared;
-        let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone(), Arc::clone(tick_batches));
-        loop {
-            if let Err(error) = runner.poll(&routes.scheduled(), &self.schedule_planner()).await {
-                tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
-                env::sleep(options.reconcile_interval).await;
-            }
-            env::sleep(schedules::POLL_INTERVAL).await;
-        }
+        let Shared { deps, tick_batches, .. } = &*self.shared;
+        let runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone(), Arc::clone(tick_batches));
+        SchedulePoll { supervisor: self, runner }.repeat().await;
     }
 
     /// Makes the generations, the pools and the schedules read their state from the store again.
@@ -610,6 +605,23 @@ impl Supervisor {
         self.shared.stop.cancel();
         self.shared.tasks.abort_all().await;
         self.shared.pools.drain().await;
+    }
+}
+
+/// The job that enqueues the schedules' ticks.
+struct SchedulePoll<'a> {
+    supervisor: &'a Supervisor,
+    runner: ScheduleRunner,
+}
+
+impl Job for SchedulePoll<'_> {
+    async fn round(&mut self) -> Duration {
+        let Shared { options, routes, .. } = &*self.supervisor.shared;
+        if let Err(error) = self.runner.poll(&routes.scheduled(), &self.supervisor.schedule_planner()).await {
+            tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
+            return options.reconcile_interval + schedules::POLL_INTERVAL;
+        }
+        schedules::POLL_INTERVAL
     }
 }
 

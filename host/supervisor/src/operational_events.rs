@@ -26,7 +26,8 @@ use forebay_core::model::message::{NewMessage, type_header};
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::time::Timestamp;
-use forebay_platform::env::{self, Env};
+use forebay_platform::env::Env;
+use forebay_platform::job::Job;
 use forebay_publisher::destinations::DestinationRegistry;
 use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
 use forebay_tenants::{Credentials, Listing};
@@ -65,19 +66,29 @@ pub struct OperationalEvents {
     pub env: Env,
 }
 
+struct Reporter {
+    events: OperationalEvents,
+    drops: ReportedDrops,
+}
+
+impl Job for Reporter {
+    async fn round(&mut self) -> Duration {
+        let Self { events, drops } = self;
+        let destination = &events.options.destination;
+        if !events.timeline.can_deliver_to(destination) {
+            tracing::warn!(%destination, "`operational_events.destination` does not exist: create it to get events");
+        } else if let Err(error) = events.report().await.and(events.report_drops(drops).await) {
+            tracing::warn!(%error, "failed to store operational events; retrying");
+        }
+        events.options.interval
+    }
+}
+
 impl OperationalEvents {
     /// Runs forever. It can be cancelled at any point, because what it has reported is in the store.
     pub async fn run(self) {
-        let destination = &self.options.destination;
-        let mut drops = ReportedDrops { totals: BTreeMap::new(), at: self.env.now() };
-        loop {
-            if !self.timeline.can_deliver_to(destination) {
-                tracing::warn!(%destination, "`operational_events.destination` does not exist: create it to get events");
-            } else if let Err(error) = self.report().await.and(self.report_drops(&mut drops).await) {
-                tracing::warn!(%error, "failed to store operational events; retrying");
-            }
-            env::sleep(self.options.interval).await;
-        }
+        let drops = ReportedDrops { totals: BTreeMap::new(), at: self.env.now() };
+        Reporter { events: self, drops }.repeat().await;
     }
 
     async fn report(&self) -> Result<(), StoreError> {

@@ -17,7 +17,7 @@ use forebay_store::{CoverageScan, Store};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::job::{PROBE_TIMEOUT, probe};
+use super::probe::{PROBE_TIMEOUT, probe};
 
 /// Maximum number of coverage scans per tick. Progress is saved after each scan, so a later failure does not lose it.
 const COVERAGE_SCANS_MAX: usize = 5;

@@ -30,6 +30,7 @@ use forebay_core::health::Finding;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
+use forebay_platform::job::Job;
 use forebay_store::{ClosedGenerations, RetentionCategory, Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
@@ -37,7 +38,6 @@ use tokio_util::sync::CancellationToken;
 
 use self::pace::{Pace, PageReport};
 use self::stage::{Stage, StagePage};
-use super::job::Job;
 
 /// Interval between passes that find nothing.
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(600);

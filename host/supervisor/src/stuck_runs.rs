@@ -19,11 +19,10 @@ use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::ids::{EventId, ShardId};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
+use forebay_platform::job::Job;
 use forebay_publisher::destinations::DestinationRegistry;
 use forebay_store::{STUCK_AFTER, Store, StoreError};
 use forebay_timeline::Timeline;
-
-use super::job::Job;
 
 /// Pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);

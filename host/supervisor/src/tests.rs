@@ -19,12 +19,12 @@ use forebay_executor::service::WorkItemService;
 use forebay_executor::stubs::{DisabledTransport, NoopFlow};
 use forebay_executor::testing::{Harness, manifest};
 use forebay_platform::env;
+use forebay_platform::job::Job;
 use forebay_publisher::StepLanes;
 use forebay_store::testing::{pack, tenant};
 use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, PackFile};
 use tokio::runtime::Handle;
 
-use super::job::Job;
 use super::{Patrol, SuperviseError, SuperviseOptions, Supervisor, SupervisorDeps};
 
 fn options() -> SuperviseOptions {

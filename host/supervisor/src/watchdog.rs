@@ -29,6 +29,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
 use forebay_platform::env;
+use forebay_platform::job::Job;
 use forebay_store::{
     CursorId, LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, StoreTime, StuckRuns,
     WaitingCursor,
@@ -38,8 +39,8 @@ use forebay_wasm::latest_tick;
 use metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 use tokio::time::{Instant, timeout};
 
-use super::job::{Job, probe};
 use super::preconditions::Verdict;
+use super::probe::probe;
 use super::{SchedulePlanner, Supervisor};
 
 const OVERDUE: &str = "forebay_overdue_seconds";

@@ -10,10 +10,9 @@
 use std::time::Duration;
 
 use forebay_platform::env::Env;
+use forebay_platform::job::Job;
 use forebay_store::handles::Journals;
 use forebay_store::{Store, StoreError};
-
-use super::job::Job;
 
 /// Keeps the task from spinning on a run that another transaction has locked.
 const PAUSE_MIN: Duration = Duration::from_millis(1);

@@ -20,6 +20,7 @@ use forebay_core::health::{Finding, abbreviate};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::{QuotaLevel, StorageQuota};
 use forebay_core::model::tenant::TenantState;
+use forebay_platform::job::Job;
 use forebay_store::{HoldCursor, StoreError};
 use metrics::gauge;
 use tokio_util::sync::CancellationToken;
@@ -44,51 +45,79 @@ struct Cursors {
     revision: u64,
 }
 
+/// The job that measures the tenants' levels.
+struct Measurement<'a> {
+    resources: &'a ResourceCache,
+    cursors: Cursors,
+    /// Cycles through all tenants that have ended since the store became quiet.
+    quiet_cycles: u32,
+}
+
+impl Job for Measurement<'_> {
+    async fn round(&mut self) -> Duration {
+        let Self { resources, cursors, quiet_cycles } = self;
+        if let Err(error) = resources.measure(resources.next_page(cursors)).await {
+            tracing::warn!(%error, "failed to read the tenants' usage; will retry");
+        }
+        let levels = resources.tenants().levels();
+        for level in QuotaLevel::ALL.into_iter().filter(|level| *level != QuotaLevel::Ok) {
+            let count = levels.iter().filter(|(_, other)| *other == level).count();
+            gauge!(LEVELS, "level" => level.as_str()).set(count as f64);
+        }
+        let has_wrapped = cursors.all.is_none();
+        *quiet_cycles = if resources.store.is_quiet() { quiet_cycles.saturating_add(has_wrapped.into()) } else { 0 };
+        POLL_INTERVAL
+    }
+
+    async fn pause(&mut self, duration: Duration) {
+        // A longer pause needs two cycles, because the first may have begun before the last change.
+        let longest = if self.quiet_cycles < 2 { duration } else { Duration::MAX };
+        self.resources.store.pause_between(duration, longest).await;
+    }
+}
+
+/// The job that resumes postponed runs.
+struct Resumption<'a>(&'a ResourceCache);
+
+impl Job for Resumption<'_> {
+    async fn round(&mut self) -> Duration {
+        let warn = |error: &StoreError| tracing::warn!(%error, "failed to release held runs; will retry");
+        while let Ok(true) = self.0.resume_postponed().await.inspect_err(warn) {}
+        POLL_INTERVAL
+    }
+
+    async fn pause(&mut self, duration: Duration) {
+        self.0.store.pause(duration).await;
+    }
+}
+
+/// The job that holds or releases the work that a rewind has brought back.
+struct HoldReview<'a> {
+    resources: &'a ResourceCache,
+    cursor: HoldCursor,
+}
+
+impl Job for HoldReview<'_> {
+    async fn round(&mut self) -> Duration {
+        let ResourceCache { store, env, .. } = self.resources;
+        let warn = |error: &StoreError| tracing::warn!(%error, "failed to hold or release restored work; will retry");
+        while let Ok(true) = store.rewinds().review_hold(&mut self.cursor, env.now()).await.inspect_err(warn) {}
+        POLL_INTERVAL
+    }
+
+    async fn pause(&mut self, duration: Duration) {
+        self.resources.store.pause(duration).await;
+    }
+}
+
 impl ResourceCache {
-    /// Keeps the tenants' levels current, and resumes the work whose postponement or hold has ended, until `stop` is cancelled.
+    /// Keeps the tenants' levels current, and resumes the work whose postponement or hold has ended, until `stop` is
+    /// cancelled.
     pub async fn run_quotas(self: Arc<Self>, stop: CancellationToken) {
-        let measure = async {
-            let mut cursors = Cursors::default();
-            let mut quiet_cycles = 0_u32;
-            loop {
-                if let Err(error) = self.measure(self.next_page(&mut cursors)).await {
-                    tracing::warn!(%error, "failed to read the tenants' usage; will retry");
-                }
-                let levels = self.tenants().levels();
-                for level in QuotaLevel::ALL.into_iter().filter(|level| *level != QuotaLevel::Ok) {
-                    let count = levels.iter().filter(|(_, other)| *other == level).count();
-                    gauge!(LEVELS, "level" => level.as_str()).set(count as f64);
-                }
-                // While the store is quiet (nothing is being written), polling may pause. That needs two finished
-                // cycles through all tenants, because the first may have begun before the last change.
-                let has_wrapped = cursors.all.is_none();
-                quiet_cycles = if self.store.is_quiet() { quiet_cycles.saturating_add(has_wrapped.into()) } else { 0 };
-                let longest = if quiet_cycles < 2 { POLL_INTERVAL } else { Duration::MAX };
-                self.store.pause_between(POLL_INTERVAL, longest).await;
-            }
-        };
-        let resume = async {
-            loop {
-                match self.resume_postponed().await {
-                    Ok(true) => continue,
-                    Ok(false) => {}
-                    Err(error) => tracing::warn!(%error, "failed to release held runs; will retry"),
-                }
-                self.store.pause(POLL_INTERVAL).await;
-            }
-        };
-        let restored = async {
-            let mut cursor = HoldCursor::default();
-            loop {
-                match self.store.rewinds().review_hold(&mut cursor, self.env.now()).await {
-                    Ok(true) => continue,
-                    Ok(false) => {}
-                    Err(error) => tracing::warn!(%error, "failed to hold or release restored work; will retry"),
-                }
-                self.store.pause(POLL_INTERVAL).await;
-            }
-        };
-        stop.run_until_cancelled(async { tokio::join!(measure, resume, restored) }).await;
+        let measurement = Measurement { resources: &self, cursors: Cursors::default(), quiet_cycles: 0 };
+        let hold_review = HoldReview { resources: &self, cursor: HoldCursor::default() };
+        let jobs = async { tokio::join!(measurement.repeat(), Resumption(&self).repeat(), hold_review.repeat()) };
+        stop.run_until_cancelled(jobs).await;
     }
 
     /// Returns a warning if any tenant is near its quota or over it.

@@ -18,6 +18,7 @@ use forebay_core::model::ids::{BlobId, HostId};
 use forebay_core::model::retention::DAY;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
+use forebay_platform::job::Job;
 use forebay_store::BlobRow;
 use futures_util::StreamExt as _;
 use metrics::counter;
@@ -30,7 +31,7 @@ use super::ownership::{OwnershipError, Standing};
 use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path, size};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The further pause if the ownership of the location cannot be proved.
+/// The pause if the ownership of the location cannot be proved.
 const NOT_OWNED_PAUSE: Duration = Duration::from_secs(15);
 /// Time from startup to the first search for objects without a row. It is repeated daily.
 const ORPHAN_SEARCH_DELAY: Duration = Duration::from_secs(3_600);
@@ -39,28 +40,36 @@ const ORPHAN_AGE_MIN: Duration = Duration::from_secs(7 * 86_400);
 /// Number of objects whose rows are looked up together.
 const PAGE_OBJECTS: usize = 128;
 
+struct Discards<'a>(&'a Blobs);
+
+impl Job for Discards<'_> {
+    async fn round(&mut self) -> Duration {
+        if self.0.delete_discarded().await { POLL_INTERVAL } else { NOT_OWNED_PAUSE }
+    }
+
+    async fn pause(&mut self, duration: Duration) {
+        self.0.store.pause(duration).await;
+    }
+}
+
+struct OrphanSearch<'a>(&'a Blobs);
+
+impl Job for OrphanSearch<'_> {
+    async fn round(&mut self) -> Duration {
+        // A hold stops all work after a loss of rows, until an operator has checked the database. Nothing is deleted
+        // meanwhile.
+        if !self.0.store.tenants().directory().is_on_hold() {
+            let _ = self.0.delete_orphans().await;
+        }
+        DAY
+    }
+}
+
 impl Blobs {
     /// Deletes objects until `stop` is cancelled. Failures are reported, and made up for by the next round.
     pub async fn run_cleanup(self: Arc<Self>, stop: CancellationToken) {
-        let discarded = async {
-            loop {
-                self.store.pause(POLL_INTERVAL).await;
-                if !self.delete_discarded().await {
-                    env::sleep(NOT_OWNED_PAUSE).await;
-                }
-            }
-        };
-        let orphans = async {
-            env::sleep(ORPHAN_SEARCH_DELAY).await;
-            loop {
-                // A hold stops all work after such a loss, until an operator has checked the database. Nothing is
-                // deleted meanwhile.
-                if !self.store.tenants().directory().is_on_hold() {
-                    let _ = self.delete_orphans().await;
-                }
-                env::sleep(DAY).await;
-            }
-        };
+        let discarded = Discards(&self).repeat_after(POLL_INTERVAL);
+        let orphans = OrphanSearch(&self).repeat_after(ORPHAN_SEARCH_DELAY);
         stop.run_until_cancelled(async { tokio::join!(discarded, orphans) }).await;
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use forebay_core::health::{Finding, Severity};
 use forebay_core::model::ids::HostId;
 use forebay_platform::env;
+use forebay_platform::job::Job;
 use forebay_platform::secrets::RECHECK_AFTER;
 use forebay_publisher::blobs::Blobs;
 use forebay_store::Store;
@@ -50,7 +51,9 @@ impl RepeatedChecks {
     pub(crate) async fn start(store: Store, tenants: Tenants, blobs: Arc<Blobs>, host: HostId) -> Self {
         let (sender, mut results) = watch::channel(Results::new());
         let task = AbortOnDropHandle::new(env::spawn("checks", async move {
-            tokio::join!(keys(&sender, &tenants), objects(&sender, &store, &blobs, host), replication(&sender, &store));
+            let keys = KeyCheck { results: &sender, tenants, check: EncryptionCheck::default() };
+            let replication = ReplicationCheck { results: &sender, store: &store };
+            tokio::join!(keys.repeat(), objects(&sender, &store, &blobs, host), replication.repeat());
         }));
         // Each of the three checks adds one entry.
         let _ = timeout_at(env::deadline(STARTUP_WAIT_MAX), results.wait_for(|results| results.len() == 3)).await;
@@ -78,22 +81,32 @@ fn problems(findings: &[Finding]) -> Vec<(Severity, Option<String>)> {
     problems.map(|finding| (finding.severity, finding.remedy.clone())).collect()
 }
 
-async fn keys(results: &watch::Sender<Results>, tenants: &Tenants) {
-    let mut check = EncryptionCheck::default();
-    loop {
-        report(results, "keys", check.run(tenants).await);
+struct KeyCheck<'a> {
+    results: &'a watch::Sender<Results>,
+    tenants: Tenants,
+    check: EncryptionCheck,
+}
+
+impl Job for KeyCheck<'_> {
+    async fn round(&mut self) -> Duration {
+        report(self.results, "keys", self.check.run(&self.tenants).await);
         // The key file is then noticed as soon as any other secret file that has changed.
-        env::sleep(RECHECK_AFTER).await;
+        RECHECK_AFTER
     }
 }
 
-async fn replication(results: &watch::Sender<Results>, store: &Store) {
-    loop {
+struct ReplicationCheck<'a> {
+    results: &'a watch::Sender<Results>,
+    store: &'a Store,
+}
+
+impl Job for ReplicationCheck<'_> {
+    async fn round(&mut self) -> Duration {
         // The probe of `/readyz` reports an unavailable database.
-        if let Ok(finding) = store.health().check_replication().await {
-            report(results, "replication", Vec::from_iter(finding));
+        if let Ok(finding) = self.store.health().check_replication().await {
+            report(self.results, "replication", Vec::from_iter(finding));
         }
-        env::sleep(REPLICATION_INTERVAL).await;
+        REPLICATION_INTERVAL
     }
 }
 

@@ -5,15 +5,11 @@
 
 use std::time::Duration;
 
-use forebay_platform::env;
-use forebay_store::StoreError;
-use tokio::time::timeout;
-
-/// Timeout for each [`probe`].
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::env;
 
 /// Background work that is done in rounds. It can be cancelled at any point.
-pub(super) trait Job: Sized {
+#[expect(async_fn_in_trait, reason = "a job is spawned by its own type, whose futures are known to be `Send`")]
+pub trait Job: Sized {
     /// Does the work that is due, and returns the length of the next pause.
     async fn round(&mut self) -> Duration;
 
@@ -35,14 +31,4 @@ pub(super) trait Job: Sized {
         self.pause(duration).await;
         self.repeat().await;
     }
-}
-
-/// Awaits a request to the store that the next round repeats. Returns `None` if it fails or times out.
-pub(super) async fn probe<T>(what: &str, request: impl Future<Output = Result<T, StoreError>>) -> Option<T> {
-    match timeout(PROBE_TIMEOUT, request).await {
-        Ok(Ok(value)) => return Some(value),
-        Ok(Err(error)) => tracing::debug!(%error, "{what} failed"),
-        Err(_) => tracing::debug!("{what} timed out"),
-    }
-    None
 }
