@@ -16,6 +16,7 @@ use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
+use forebay_core::model::redact::quotable;
 use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -127,7 +128,7 @@ impl Content {
     }
 
     /// Returns `true` if an object anywhere in the schema has a field called `name`.
-    pub(crate) fn has_field(&self, name: &str) -> bool {
+    fn has_field(&self, name: &str) -> bool {
         fn declares(schema: &Value, name: &str) -> bool {
             let parts = schema.as_object().into_iter().flat_map(|keywords| keywords.values());
             let mut parts = parts.chain(schema.as_array().into_iter().flatten());
@@ -378,7 +379,16 @@ impl Operation {
                 return Err(ApiError::Forbidden(option.requirement()));
             }
         }
-        tenant_rights::check_options(caller, self, query, json)
+        if caller.tenant.is_none() {
+            return Ok(());
+        }
+        let Some(name) = tenant_rights::unlisted_option(self.id, query, json)? else { return Ok(()) };
+        if self.has_query_parameter(&name) || self.body.as_ref().is_some_and(|body| body.has_field(&name)) {
+            caller.require_host(&format!("set `{}`", quotable(&name)))
+        } else {
+            // This is a mistake, which no other token would avoid.
+            Err(ApiError::Invalid(format!("unknown field or parameter `{}`", quotable(&name))))
+        }
     }
 
     /// Returns the request body and the responses other than errors.

@@ -29,7 +29,6 @@ use serde_json::{Map, Value};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::operation::Operation;
 use crate::scope::Caller;
 
 /// The options of `set_credential` and `patch_credential`.
@@ -136,20 +135,17 @@ fn is_listed(options: &str, name: &str) -> bool {
     options.split_whitespace().any(|option| option == name)
 }
 
-/// Fails if a tenant's token sets an option that is not listed. Clients send `false`, null or `[]` for one that they
-/// do not use.
-pub(crate) fn check_options(caller: &Caller, operation: &Operation, query: &str, json: &[u8]) -> Result<(), ApiError> {
-    if caller.tenant.is_none() {
-        return Ok(());
-    }
-    let options = ALLOWED.iter().find(|(id, _)| *id == operation.id).map_or("", |(_, options)| options);
+/// Returns the first option that a request sets although it is not listed. Clients send `false`, null or `[]` for one
+/// that they do not use.
+pub(crate) fn unlisted_option(operation: &str, query: &str, json: &[u8]) -> Result<Option<String>, ApiError> {
+    let options = ALLOWED.iter().find(|(id, _)| *id == operation).map_or("", |(_, options)| options);
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         if value != "false" && !is_listed(options, &name) {
-            return refuse_option(caller, operation, &name);
+            return Ok(Some(name.into_owned()));
         }
     }
-    if json.is_empty() || DESTINATION_OPERATIONS.contains(&operation.id) {
-        return Ok(());
+    if json.is_empty() || DESTINATION_OPERATIONS.contains(&operation) {
+        return Ok(None);
     }
     let body: Value =
         serde_json::from_slice(json).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
@@ -157,19 +153,10 @@ pub(crate) fn check_options(caller: &Caller, operation: &Operation, query: &str,
         let is_unused =
             matches!(value, Value::Null | Value::Bool(false)) || value.as_array().is_some_and(Vec::is_empty);
         if !is_unused && !is_listed(options, name) {
-            return refuse_option(caller, operation, name);
+            return Ok(Some(name.clone()));
         }
     }
-    Ok(())
-}
-
-/// Refuses an option that is not listed. One that does not exist is a mistake, which no other token would avoid.
-fn refuse_option(caller: &Caller, operation: &Operation, name: &str) -> Result<(), ApiError> {
-    if operation.has_query_parameter(name) || operation.body.as_ref().is_some_and(|body| body.has_field(name)) {
-        caller.require_host(&format!("set `{}`", quotable(name)))
-    } else {
-        Err(ApiError::Invalid(format!("unknown field or parameter `{}`", quotable(name))))
-    }
+    Ok(None)
 }
 
 /// Fails if a tenant's token changes a key of its destination that only an operator may.
@@ -362,7 +349,7 @@ mod tests {
         }
     }
 
-    /// The handler of a send reads its own body, so [`check_options`] never sees those fields.
+    /// The handler of a send reads its own body, so [`unlisted_option`] never sees those fields.
     #[test]
     fn every_field_of_a_send_is_listed() {
         for operation in crate::handlers::operations().iter().filter(|operation| operation.class == Class::Send) {
