@@ -17,7 +17,7 @@ use forebay_core::model::pack::Manifest;
 use forebay_core::model::step::{StepError, StepErrorKind, StepRequest, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::Guard;
+use forebay_platform::outbound::SsrfGuard;
 use forebay_sql::destination::{
     Account, Call, CallError, Executed, Family, Mode, ReceiptTerms, ServerAddress, Session, Statement,
 };
@@ -181,6 +181,6 @@ impl TestDatabase {
 
 async fn connect(address: &ServerAddress) -> anyhow::Result<Session> {
     // The author has named this server, so it may be in any network.
-    let guard = Guard::new(&["0.0.0.0/0".to_owned(), "::/0".to_owned()], &[]).map_err(anyhow::Error::msg)?;
+    let guard = SsrfGuard::new(&["0.0.0.0/0".to_owned(), "::/0".to_owned()], &[]).map_err(anyhow::Error::msg)?;
     address.connect(&guard).await.map_err(|error| anyhow!("cannot connect: {}", error.explain()))
 }

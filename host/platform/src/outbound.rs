@@ -1,7 +1,7 @@
 //! The HTTP client for everything that the host sends to tenants' and providers' URLs.
 //!
 //! Neither the URLs nor their servers are trusted. A [`Pool`] keeps connections alive, a [`Dialer`] opens them, and the
-//! [`Guard`] keeps it out of private networks. [`Client`] wraps these for callers that want a buffered response.
+//! [`SsrfGuard`] keeps it out of private networks. [`Client`] wraps these for callers that want a buffered response.
 //!
 //! Invariants:
 //! - Every connection's actual address is checked when it is dialled.
@@ -41,7 +41,7 @@ pub use self::connect::{
 pub use self::incoming::IncomingBody;
 pub use self::pool::{AllowHttp2, Pool, PoolKey, PoolLimits};
 pub use self::proxy::Proxy;
-pub use self::ssrf::{Guard, InvalidNetwork};
+pub use self::ssrf::{InvalidNetwork, SsrfGuard};
 pub use self::tls::{
     CaFileError, ClientIdentity, IdentityError, TlsConfigError, check_ca_file, client_config, default_authorities,
     default_roots,

@@ -82,7 +82,7 @@ use forebay_core::model::destination::{Destination, Destinations, Target};
 use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{self, ClientError, ClientOptions, Dialer, Guard, PoolLimits, UrlRefused};
+use forebay_platform::outbound::{self, ClientError, ClientOptions, Dialer, PoolLimits, SsrfGuard, UrlRefused};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::Secrets;
 use forebay_platform::semaphore::FairSemaphore;
@@ -201,7 +201,7 @@ impl Publisher {
         let response_memory = FairSemaphore::new(options.response_bytes_max, tenants.clone());
         let waits = Arc::<Waits>::default();
         let client = |networks: &[String]| -> Result<_, ClientError> {
-            let guard = Guard::new(networks, deny_addresses)?;
+            let guard = SsrfGuard::new(networks, deny_addresses)?;
             let dialer = Dialer::new(guard, proxy.clone());
             let adapter = HttpAdapter::new(dialer, tls.clone(), *pool, Arc::clone(&response_memory), env.clone());
             Ok(adapter.with_blobs(options.blobs.clone()).with_waits(Arc::clone(&waits)))
@@ -215,7 +215,7 @@ impl Publisher {
             Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)).with_stand_in(options.stand_in.clone()));
         let http = Arc::clone(&shared);
         let tenant_http = Arc::clone(&owned);
-        let guard = Guard::new(allow_networks, deny_addresses)?;
+        let guard = SsrfGuard::new(allow_networks, deny_addresses)?;
         let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
         let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), gauge!(metrics::IN_FLIGHT));
         permit_pool.set_destinations(destinations);

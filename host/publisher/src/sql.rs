@@ -36,7 +36,7 @@ use forebay_core::model::sql::SqlTarget;
 use forebay_core::model::statements::GenerationStatements;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{Channels, Guard};
+use forebay_platform::outbound::{Channels, SsrfGuard};
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_sql::destination::{Call, CallError, ConnectError, Executed, Mode, ReceiptTerms, Session, Statement};
 use forebay_store::{Payload, Store, StoreError};
@@ -66,7 +66,7 @@ const RECEIPT_MARGIN: Duration = Duration::from_secs(3_600);
 
 /// What the SQL destinations of a host share.
 pub(super) struct SqlContext {
-    pub(super) guard: Guard,
+    pub(super) guard: SsrfGuard,
     pub(super) permits: PermitPool,
     pub(super) channels: Channels,
     pub(super) response_memory: Arc<FairSemaphore>,

@@ -45,7 +45,7 @@ use forebay_platform::env;
 use tokio::time::timeout_at;
 
 pub use self::address::{Account, ConnectError, ServerAddress};
-use self::receipts::{PURGED_RECEIPTS_MAX, Receipt, ReceiptId, StoredReceipt};
+use self::receipts::{PURGED_RECEIPTS_MAX, ReceiptId, StoredReceipt, WriteReceipt};
 pub use self::receipts::{ReceiptProblem, ReceiptTerms};
 use self::refusal::NO_DATA;
 pub use self::refusal::Refusal;
@@ -570,7 +570,7 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
     // The receipt comes before any check of the values, because the statement may have changed since it was applied.
     let mut own = None;
     if let Mode::ExactlyOnce(terms) = &call.mode {
-        let receipt = own.insert(Receipt::of_call(call.tenant, terms.key));
+        let receipt = own.insert(WriteReceipt::of_call(call.tenant, terms.key));
         for stored in receipts::lock(driver, terms, &[receipt.id]).await? {
             if let Some(result) = receipt.result(&stored)? {
                 return Ok(Executed::Done(result));
@@ -588,7 +588,7 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
 }
 
 /// Executes the rows of a call whose `own` receipt is new.
-async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) -> Result<Executed, CallError> {
+async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<WriteReceipt>) -> Result<Executed, CallError> {
     let rows = values::parse_rows(call)?;
     let (prepared, key_types) = prepare(driver, call.statement).await?;
     // A table can lose its transactions at any time, so this precedes every write.
@@ -640,7 +640,7 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
 #[derive(Default)]
 struct BusinessKeys {
     /// The receipt of each row.
-    keys: Vec<Receipt>,
+    keys: Vec<WriteReceipt>,
     /// The outputs of the rows that an earlier call has applied, by the index of the first row with each key.
     outputs: BTreeMap<usize, Output>,
     /// Maps the index of each row that repeats a key within this call to that of the first row with the key.
@@ -675,7 +675,7 @@ async fn lock_business_keys(
     let mut distinct = Vec::new();
     for row in rows {
         let values = row.business_key(&call.statement.key, key_types)?;
-        let key = Receipt::of_key(terms.destination, call.tenant, created_at, scope, &values);
+        let key = WriteReceipt::of_key(terms.destination, call.tenant, created_at, scope, &values);
         let first = *indexes.entry(key.id).or_insert(row.index);
         if first == row.index {
             distinct.push((first, values));
@@ -688,7 +688,7 @@ async fn lock_business_keys(
     let mut others = HashMap::new();
     for name in receipts::other_names(driver, terms).await? {
         for (index, values) in &distinct {
-            let key = Receipt::of_key(name, call.tenant, created_at, scope, values);
+            let key = WriteReceipt::of_key(name, call.tenant, created_at, scope, values);
             others.insert(key.id, (*index, key));
         }
     }

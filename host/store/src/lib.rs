@@ -88,7 +88,7 @@ pub use delivery::shards::{ShardLease, ShardRow};
 pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
-pub use flows::records::change_feed::{FeedCursor, InvalidFeedCursor};
+pub use flows::records::change_feed::{ChangeCursor, InvalidChangeCursor};
 pub use flows::runs::cancel::{CancelMode, CancelRunOutcome};
 pub use flows::runs::lookup::Callback;
 pub use flows::runs::truncation::JournalTail;

@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
 
 use forebay_core::model::url::{Host, HostPattern, join, parse, port_or_default};
-use forebay_platform::outbound::Guard;
+use forebay_platform::outbound::SsrfGuard;
 use url::{ParseError, Url};
 
 use crate::{Subject, split_lines};
@@ -20,7 +20,7 @@ use crate::{Subject, split_lines};
 /// The properties above, and their seeds.
 pub const SUBJECT: Subject = Subject::new(check, seeds);
 
-static GUARD: LazyLock<Guard> = LazyLock::new(|| Guard::new(&[], &[]).unwrap());
+static GUARD: LazyLock<SsrfGuard> = LazyLock::new(|| SsrfGuard::new(&[], &[]).unwrap());
 
 fn check(input: &[u8]) -> bool {
     let Some(([text, path], _)) = split_lines(input) else { return false };

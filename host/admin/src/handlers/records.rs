@@ -6,7 +6,7 @@ use forebay_api as api;
 use forebay_core::model::connection::{ConnectionId, StorageScope};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::record::{CALL_RECORDS_MAX, RecordId, RecordKind};
-use forebay_store::FeedCursor;
+use forebay_store::ChangeCursor;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -130,7 +130,7 @@ async fn changes(
     if !(1..=CALL_RECORDS_MAX).contains(&(limit as usize)) {
         return Err(ApiError::Invalid(format!("`limit` must be from 1 to {CALL_RECORDS_MAX}")));
     }
-    let cursor = cursor.map(|text| text.parse::<FeedCursor>()).transpose();
+    let cursor = cursor.map(|text| text.parse::<ChangeCursor>()).transpose();
     let cursor = cursor.map_err(|error| ApiError::Unprocessable(error.to_string()))?.unwrap_or_default();
     deps.check_installed(&pack).await?;
     // An unknown tenant must be an error, because the reader would take its empty feed for an exact copy.

@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The host's answer to a webhook that it has stored. Each of the demo's webhooks has exactly one event.
 #[derive(Debug, Deserialize)]
-pub(super) struct Receipt {
+pub(super) struct WebhookReceipt {
     pub(super) duplicate: bool,
     pub(super) events: [EventId; 1],
 }
@@ -90,7 +90,7 @@ impl Sender {
     }
 
     /// Sends a webhook that the host must accept.
-    pub(super) async fn deliver(&self, intake: SocketAddr, webhook: &Fixture<'_>) -> anyhow::Result<Receipt> {
+    pub(super) async fn deliver(&self, intake: SocketAddr, webhook: &Fixture<'_>) -> anyhow::Result<WebhookReceipt> {
         let response = self.send(intake, webhook).await?;
         ensure!(response.status() == StatusCode::ACCEPTED, "a valid webhook got {}", response.status());
         Ok(response.json().await?)

@@ -1,7 +1,7 @@
 //! An HTTP client that buffers the whole response, up to a size limit.
 //!
 //! It serves the reads that a flow declares before it runs, and the host's own calls, such as those to an OAuth2 token
-//! endpoint. Messages are delivered through a [`Pool`] directly. Both apply the same address [`Guard`]. It prevents
+//! endpoint. Messages are delivered through a [`Pool`] directly. Both apply the same address [`SsrfGuard`]. It prevents
 //! SSRF, by denying private addresses and the host's own listeners.
 
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use hyper::body::Body;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    BodyError, ConnectError, DecodedBody, Dialer, Guard, InvalidNetwork, Pool, PoolKey, PoolLimits, Proxy,
+    BodyError, ConnectError, DecodedBody, Dialer, InvalidNetwork, Pool, PoolKey, PoolLimits, Proxy, SsrfGuard,
     TlsConfigError, UrlRefused, client_config, describe_broken_connection, describe_refused_certificate, find_cause,
 };
 
@@ -93,7 +93,7 @@ impl Client {
     ///
     /// Fails if an allowed network or the CA file is invalid.
     pub fn new(options: &ClientOptions) -> Result<Self, ClientError> {
-        let guard = Guard::new(&options.allow_networks, &options.deny_addresses)?;
+        let guard = SsrfGuard::new(&options.allow_networks, &options.deny_addresses)?;
         let tls = client_config("publish.ca_file", options.ca_file.as_deref())?;
         Ok(Self { pool: Arc::new(Pool::new(Dialer::new(guard, options.proxy.clone()), tls, options.pool)) })
     }

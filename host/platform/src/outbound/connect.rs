@@ -1,6 +1,6 @@
 //! Opens the connections of outbound HTTP, as hyper's connector.
 //!
-//! A [`Dialer`] resolves a URL's host, checks every address with the SSRF [`Guard`], and then connects directly or
+//! A [`Dialer`] resolves a URL's host, checks every address with the [`SsrfGuard`], and then connects directly or
 //! through the egress proxy. A [`Connector`] adds TLS. This module also words their errors for operators and tenants. A
 //! *channel* is the socket of one connection, wrapped so that it is counted for the pool's limits.
 //!
@@ -38,7 +38,7 @@ use super::channel::{Channel, ChannelIo, Channels};
 use super::meter::Closed;
 use super::proxy::Proxy;
 use super::resolver::Resolver;
-use super::ssrf::{AddressDenied, Guard, canonical};
+use super::ssrf::{AddressDenied, SsrfGuard, canonical};
 use super::tls::is_authority;
 use super::{find_cause, root_cause};
 use crate::net::{self, Socket};
@@ -219,7 +219,7 @@ fn describe_tls_error(error: &(dyn StdError + 'static)) -> String {
 /// Opens TCP connections to addresses that the guard allows.
 #[derive(Clone)]
 pub struct Dialer {
-    guard: Arc<Guard>,
+    guard: Arc<SsrfGuard>,
     proxy: Option<Arc<Proxy>>,
     pub(super) resolver: Arc<Resolver>,
     /// The tenant whose share of the resolver's threads a lookup uses.
@@ -236,7 +236,7 @@ pub struct Dialer {
 
 impl Dialer {
     /// Creates a dialer that connects directly, or through `proxy` if there is one.
-    pub fn new(guard: Guard, proxy: Option<Proxy>) -> Self {
+    pub fn new(guard: SsrfGuard, proxy: Option<Proxy>) -> Self {
         Self {
             guard: Arc::new(guard),
             proxy: proxy.map(Arc::new),

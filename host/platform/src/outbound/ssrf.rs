@@ -60,7 +60,7 @@ const DENIED_NETWORKS: [&str; 34] = [
 
 /// Decides which addresses may be dialled.
 #[derive(Debug)]
-pub struct Guard {
+pub struct SsrfGuard {
     denied: Vec<IpNet>,
     allowed: Vec<IpNet>,
     own_listeners: Vec<SocketAddr>,
@@ -90,7 +90,7 @@ pub enum AddressDenied {
 #[error("`{0}` is not a network in CIDR notation")]
 pub struct InvalidNetwork(String);
 
-impl Guard {
+impl SsrfGuard {
     /// Creates a guard that allows public addresses and `allow_networks`, except for `own_listeners`.
     ///
     /// # Errors

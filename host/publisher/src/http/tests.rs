@@ -12,7 +12,7 @@ use forebay_core::model::message::{Outcome, UncertainPolicy};
 use forebay_core::model::step::{StepCall, StepErrorKind};
 use forebay_platform::env::{Clock, ManualClock};
 use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse, UNRESOLVABLE_NAME};
-use forebay_platform::outbound::{Guard, client_config};
+use forebay_platform::outbound::{SsrfGuard, client_config};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use sha2::Sha256;
@@ -36,7 +36,7 @@ fn destination(url: &str) -> Destination {
     }
 }
 
-fn adapter_with_guard(guard: Guard) -> HttpAdapter {
+fn adapter_with_guard(guard: SsrfGuard) -> HttpAdapter {
     let limits = PoolLimits {
         idle_connections_max: IDLE_CONNECTIONS_MAX,
         connection_lifetime: Duration::from_secs(60),
@@ -52,8 +52,8 @@ impl HttpAdapter {
     }
 }
 
-fn loopback_allowed() -> Guard {
-    Guard::new(&["127.0.0.0/8".to_owned()], &[]).unwrap()
+fn loopback_allowed() -> SsrfGuard {
+    SsrfGuard::new(&["127.0.0.0/8".to_owned()], &[]).unwrap()
 }
 
 /// Returns an adapter that allows loopback, and a destination at `address`.
@@ -324,7 +324,7 @@ async fn connect_failures_are_retriable() {
 
 #[test]
 fn private_addresses_fail_the_check_in_any_notation() {
-    let dialer = Dialer::new(Guard::new(&[], &[]).unwrap(), None);
+    let dialer = Dialer::new(SsrfGuard::new(&[], &[]).unwrap(), None);
     let check = |host: &str| dialer.check(&format!("http://{host}/").parse().unwrap());
     for host in ["[::127.0.0.1]", "[64:ff9b::7f00:1]", "[2002:7f00:1::]", "169.254.169.254", "10.0.0.1", "[fd00::1]"] {
         assert!(matches!(check(host), Err(ConnectError::Denied(_))), "{host}");
@@ -353,7 +353,7 @@ async fn loopback_is_not_dialled_in_any_notation() {
         "127.1",
     ] {
         let destination = destination(&format!("http://{host}:{port}/"));
-        let adapter = adapter_with_guard(Guard::new(&[], &[]).unwrap());
+        let adapter = adapter_with_guard(SsrfGuard::new(&[], &[]).unwrap());
         let is_malformed = matches!(adapter.dialer.check(&destination.http().unwrap().url), Err(ConnectError::Host(_)));
         let result = adapter.send(&destination, &[], payload(), &no_deadline()).await;
         assert!(is_malformed || matches!(result, AttemptResult::Denied(_)), "{host}: {result:?}");
@@ -366,7 +366,7 @@ async fn loopback_is_not_dialled_in_any_notation() {
 async fn own_listeners_are_denied() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
     let wildcard = format!("0.0.0.0:{}", sink.address.port()).parse().unwrap();
-    let guard = Guard::new(&["127.0.0.0/8".to_owned()], &[wildcard]).unwrap();
+    let guard = SsrfGuard::new(&["127.0.0.0/8".to_owned()], &[wildcard]).unwrap();
     let destination = destination(&format!("http://{}/", sink.address));
     let result = adapter_with_guard(guard).send(&destination, &[], payload(), &no_deadline()).await;
     assert!(matches!(result, AttemptResult::Denied(_)), "{result:?}");

@@ -1,13 +1,13 @@
 //! Parses the URL of a SQL destination, which is another application's database, and logs in to it.
 //!
 //! The URL has the same syntax as that of the host's own database, but it is stored as plain text. It may therefore
-//! contain no password, which comes from a credential instead. Every address is checked by the same SSRF [`Guard`] as
+//! contain no password, which comes from a credential instead. Every address is checked by the same [`SsrfGuard`] as
 //! outbound HTTP.
 
 use std::net::SocketAddr;
 
 use forebay_platform::env;
-use forebay_platform::outbound::Guard;
+use forebay_platform::outbound::SsrfGuard;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout_at;
 
@@ -118,7 +118,7 @@ impl ServerAddress {
     /// # Errors
     ///
     /// Fails if `guard` denies any address that it comes to, or with the error of the last server.
-    pub async fn connect(&self, guard: &Guard) -> Result<Session, ConnectError> {
+    pub async fn connect(&self, guard: &SsrfGuard) -> Result<Session, ConnectError> {
         let url = &self.url;
         let mut last_error = SqlError::unusable("the host has no address");
         for host in url.hosts() {

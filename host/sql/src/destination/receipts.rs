@@ -83,7 +83,7 @@ pub enum ReceiptProblem {
 }
 
 /// The identity of a receipt, which is also the key for its result.
-pub(super) struct Receipt {
+pub(super) struct WriteReceipt {
     secret: [u8; 32],
     pub(super) id: ReceiptId,
 }
@@ -100,7 +100,7 @@ pub(super) fn owned_scope(key_scope: &str, owner: &StorageScope) -> String {
     owner.connection().map_or_else(|| key_scope.to_owned(), |id| format!("{key_scope}@{id}"))
 }
 
-impl Receipt {
+impl WriteReceipt {
     /// Returns the receipt of a whole call. Its idempotency key already covers the destination and the tenant's creation.
     pub(super) fn of_call(tenant: &TenantName, key: &str) -> Self {
         Self::derive(["call", tenant.as_str(), key])
@@ -177,7 +177,7 @@ impl Receipt {
 
 /// Returns the ID of a destination's mark.
 fn mark(destination: &DestinationName) -> ReceiptId {
-    Receipt::derive(["destination", destination.to_string().as_str()]).id
+    WriteReceipt::derive(["destination", destination.to_string().as_str()]).id
 }
 
 /// Returns the statement that inserts a destination's mark, unless that exists.
@@ -259,15 +259,15 @@ mod tests {
 
     use super::*;
 
-    fn of_key([destination, tenant, scope, first, second]: [&str; 5], created_ms: i64) -> Receipt {
+    fn of_key([destination, tenant, scope, first, second]: [&str; 5], created_ms: i64) -> WriteReceipt {
         let values = [first, second].map(str::to_owned);
         let created_at = Timestamp::from_millis(created_ms);
-        Receipt::of_key(&destination.parse().unwrap(), &tenant.parse().unwrap(), created_at, scope, &values)
+        WriteReceipt::of_key(&destination.parse().unwrap(), &tenant.parse().unwrap(), created_at, scope, &values)
     }
 
     #[test]
     fn receipt_depends_on_each_of_its_parts() {
-        assert_parts_matter(|[tenant, key]| Receipt::of_call(&tenant.parse().unwrap(), key).id);
+        assert_parts_matter(|[tenant, key]| WriteReceipt::of_call(&tenant.parse().unwrap(), key).id);
         assert_parts_matter(|parts| of_key(parts, 1).id);
         assert_ne!(of_key(["a"; 5], 1).id, of_key(["a"; 5], 2).id);
     }
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn format_never_changes() {
-        let call = Receipt::of_call(&"acme".parse().unwrap(), "k");
+        let call = WriteReceipt::of_call(&"acme".parse().unwrap(), "k");
         let ids = [call.id, of_key(["app", "acme", "payment", "10", "0"], 1).id, mark(&"app".parse().unwrap())];
         assert_eq!(ids.map(|id| HEXLOWER.encode(&id[..4])), ["f8f90faa", "7891510f", "a20126ca"]);
         assert_eq!(
@@ -292,10 +292,10 @@ mod tests {
     #[test]
     fn result_is_read_only_with_its_own_key_and_unedited() {
         let tenant = "acme".parse().unwrap();
-        let receipt = Receipt::of_call(&tenant, "k");
+        let receipt = WriteReceipt::of_call(&tenant, "k");
         let mut stored = receipt.with_result("{}");
         assert_eq!(receipt.result(&stored).unwrap().as_deref(), Some("{}"));
-        assert!(Receipt::of_call(&tenant, "other").result(&stored).is_err());
+        assert!(WriteReceipt::of_call(&tenant, "other").result(&stored).is_err());
         stored.result.as_mut().unwrap()[NONCE_LEN + 1] ^= 1;
         assert!(receipt.result(&stored).is_err());
     }

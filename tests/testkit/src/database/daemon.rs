@@ -28,15 +28,15 @@ const REMOVE_SCRIPT: &str = r#"read -r _; rm -rf "$1" || { sleep 5; rm -rf "$1";
 const KEEP_SCRIPT: &str = r#"while kill -s 0 "$1" 2>/dev/null; do sleep 0.5; done"#;
 
 /// A guard shell. Dropping it waits for the cleanup.
-pub(super) struct Guard(Child);
+pub(super) struct ChildProcess(Child);
 
-impl Guard {
+impl ChildProcess {
     fn spawn(command: &mut Command) -> anyhow::Result<Self> {
         Ok(Self(command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).spawn()?))
     }
 }
 
-impl Drop for Guard {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         // Waiting closes stdin first.
         let _ = self.0.wait();
@@ -49,7 +49,7 @@ pub(super) struct Home {
     /// Additional environment variables of the server.
     pub(super) env: Vec<(&'static str, String)>,
     user: Option<u32>,
-    cleanup: Guard,
+    cleanup: ChildProcess,
 }
 
 impl Home {
@@ -58,7 +58,7 @@ impl Home {
         // The superuser needs no password on the socket in here.
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700))?;
         let mut remove = Command::new("sh");
-        let cleanup = Guard::spawn(remove.args(["-c", REMOVE_SCRIPT, "sh"]).arg(&path).stderr(Stdio::null()))?;
+        let cleanup = ChildProcess::spawn(remove.args(["-c", REMOVE_SCRIPT, "sh"]).arg(&path).stderr(Stdio::null()))?;
         Ok(Self { path, env: Vec::new(), user: None, cleanup })
     }
 
@@ -70,7 +70,7 @@ impl Home {
     }
 
     /// Makes this directory and its `server` last as long as the process `owner`, instead of this one.
-    pub(super) fn hand_over(self, mut server: Guard, owner: Pid) -> anyhow::Result<()> {
+    pub(super) fn hand_over(self, mut server: ChildProcess, owner: Pid) -> anyhow::Result<()> {
         let mut cleanup = self.cleanup;
         let mut keeper = Command::new("sh");
         keeper.args(["-c", KEEP_SCRIPT, "sh", &owner.to_string()]).stdin(Stdio::null()).process_group(0);
@@ -105,7 +105,13 @@ impl Home {
     }
 
     /// Starts a server and waits until it answers queries at `url`. Dropping the guard sends it `signal`.
-    pub(super) fn serve(&self, program: &Path, arguments: &[String], signal: &str, url: &str) -> anyhow::Result<Guard> {
+    pub(super) fn serve(
+        &self,
+        program: &Path,
+        arguments: &[String],
+        signal: &str,
+        url: &str,
+    ) -> anyhow::Result<ChildProcess> {
         let guard = self.spawn(program, arguments, signal)?;
         if let Err(error) = wait_until(|| super::execute(url, "SELECT 1")) {
             bail!(
@@ -118,10 +124,12 @@ impl Home {
     }
 
     /// Starts a program that writes to the file `log`. Dropping the guard sends it `signal`.
-    pub(super) fn spawn(&self, program: &Path, arguments: &[String], signal: &str) -> anyhow::Result<Guard> {
+    pub(super) fn spawn(&self, program: &Path, arguments: &[String], signal: &str) -> anyhow::Result<ChildProcess> {
         let mut command = self.command(Path::new("/bin/sh"));
         command.args(["-c", STOP_SCRIPT, "sh", signal]).arg(program).args(arguments);
-        Guard::spawn(command.stderr(std::fs::File::options().create(true).append(true).open(self.path.join("log"))?))
+        ChildProcess::spawn(
+            command.stderr(std::fs::File::options().create(true).append(true).open(self.path.join("log"))?),
+        )
     }
 
     /// Reads the process ID in the first line of a file.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use anyhow::Context;
 
-use super::daemon::{Guard, Home};
+use super::daemon::{ChildProcess, Home};
 use super::server::{DatabaseServer, SCRAM_VERIFIER, USER};
 use crate::paths::fast_temp_dir;
 use crate::process::free_address;
@@ -12,7 +12,7 @@ use crate::process::free_address;
 /// A running PgBouncer, stopped on drop.
 pub struct PgBouncer {
     address: SocketAddr,
-    _process: Guard,
+    _process: ChildProcess,
     _home: Home,
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, DnValue, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::daemon::{Guard, Home, find_binary, wait_until};
+use super::daemon::{ChildProcess, Home, find_binary, wait_until};
 use crate::needs;
 use crate::paths::fast_temp_dir;
 use crate::process::free_address;
@@ -75,7 +75,7 @@ pub struct DatabaseServer {
     pub(super) options: ServerOptions,
     address: SocketAddr,
     databases: AtomicU32,
-    process: Option<Guard>,
+    process: Option<ChildProcess>,
     pub(super) home: Home,
 }
 

@@ -10,7 +10,7 @@ async fn any_denied_address_rejects_the_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let allowed = listener.local_addr().unwrap();
     let denied = SocketAddr::new("127.0.0.2".parse().unwrap(), allowed.port());
-    let dialer = Dialer::new(Guard::new(&["127.0.0.1/32".to_owned()], &[]).unwrap(), None);
+    let dialer = Dialer::new(SsrfGuard::new(&["127.0.0.1/32".to_owned()], &[]).unwrap(), None);
 
     // Simulate DNS rebinding between two attempts.
     let first = dialer.dial(vec![allowed]).await.unwrap();
@@ -29,7 +29,7 @@ async fn any_denied_address_rejects_the_connection() {
 async fn only_the_guard_keeps_connections_from_a_denied_listener() {
     let listener = DeniedListener::bind();
     for (allowed, connections) in [("127.0.0.0/8", 0), ("0.0.0.0/32", 1)] {
-        let dialer = Dialer::new(Guard::new(&[allowed.to_owned()], &[]).unwrap(), None);
+        let dialer = Dialer::new(SsrfGuard::new(&[allowed.to_owned()], &[]).unwrap(), None);
         let is_connected = dialer.dial(vec![listener.address]).await.is_ok();
         assert_eq!((usize::from(is_connected), listener.take_connections()), (connections, connections), "{allowed}");
     }
@@ -40,7 +40,7 @@ async fn addresses_are_tried_in_order() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let open = listener.local_addr().unwrap();
-    let dialer = Dialer::new(Guard::new(&["127.0.0.0/8".to_owned()], &[]).unwrap(), None);
+    let dialer = Dialer::new(SsrfGuard::new(&["127.0.0.0/8".to_owned()], &[]).unwrap(), None);
     assert_eq!(net::tcp(&dialer.dial(vec![closed, open]).await.unwrap()).unwrap().peer_addr().unwrap(), open);
     assert!(matches!(dialer.dial(vec![closed]).await, Err(ConnectError::Dial(_))));
     assert!(matches!(dialer.dial(vec![]).await, Err(ConnectError::NoAddress)));
@@ -62,7 +62,7 @@ async fn proxied(status: u16, allowed: &[&str], bypass: &[&str]) -> (Sink, Diale
     let bypass = bypass.iter().map(|network| network.parse().unwrap()).collect();
     let proxy = Proxy::new(&format!("http://user:p%40ss@{}", sink.address), bypass).unwrap();
     let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
-    (sink, Dialer::new(Guard::new(&allowed, &[]).unwrap(), Some(proxy)))
+    (sink, Dialer::new(SsrfGuard::new(&allowed, &[]).unwrap(), Some(proxy)))
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use http_body_util::Full;
 use super::*;
 use crate::outbound::resolver::Resolver;
 use crate::outbound::testing::{Sink, SinkResponse};
-use crate::outbound::{Guard, client_config};
+use crate::outbound::{SsrfGuard, client_config};
 
 mod http2;
 
@@ -20,7 +20,7 @@ type TestPool = Pool<Full<Bytes>>;
 
 /// Returns a pool in which `look_up` is called for every name, which then resolves to the loopback address.
 fn pool(look_up: impl Fn(&str) + Send + Sync + 'static) -> TestPool {
-    let mut dialer = Dialer::new(Guard::new(&["127.0.0.0/8".to_owned()], &[]).unwrap(), None);
+    let mut dialer = Dialer::new(SsrfGuard::new(&["127.0.0.0/8".to_owned()], &[]).unwrap(), None);
     dialer.resolver = Resolver::new(move |name| -> io::Result<_> {
         look_up(name);
         Ok(vec![SocketAddr::from(([127, 0, 0, 1], 0))])

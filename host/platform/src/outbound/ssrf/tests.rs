@@ -7,10 +7,10 @@ fn socket(text: &str) -> SocketAddr {
     SocketAddr::new(ip, 443)
 }
 
-fn guard(allow: &[&str], listeners: &[&str]) -> Guard {
+fn guard(allow: &[&str], listeners: &[&str]) -> SsrfGuard {
     let allow: Vec<String> = allow.iter().map(|&network| network.to_owned()).collect();
     let listeners: Vec<SocketAddr> = listeners.iter().map(|listener| listener.parse().unwrap()).collect();
-    Guard::new(&allow, &listeners).unwrap()
+    SsrfGuard::new(&allow, &listeners).unwrap()
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn allow_networks_exempts_only_listed_ranges() {
     for still_denied in ["10.2.0.1", "127.0.0.1", "169.254.169.254", "fc00::1"] {
         assert!(guard.check(socket(still_denied)).is_err(), "{still_denied}");
     }
-    assert!(Guard::new(&["10.1.2.3".to_owned()], &[]).is_err(), "a prefix length is required");
+    assert!(SsrfGuard::new(&["10.1.2.3".to_owned()], &[]).is_err(), "a prefix length is required");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! The change feed of a pack's shared records. An application follows it through the admin API, with a
-//! [`FeedCursor`], to keep its own copy of them.
+//! [`ChangeCursor`], to keep its own copy of them.
 //!
 //! There is no log. Each record has the number of its last change, and a deleted one leaves a tombstone that has one. A
 //! reader therefore gets each key's latest value, and can start from nothing at any time.
@@ -65,7 +65,7 @@ pub(super) fn invalidate(tx: &mut Transaction<'_>, feeds: BTreeSet<ChangeFeedId<
 
 /// A reader's place in each scope that has had records. The default is that of a reader who has nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FeedCursor(Vec<Place>);
+pub struct ChangeCursor(Vec<Place>);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Place {
@@ -79,12 +79,12 @@ struct Place {
     start: u64,
 }
 
-/// A text is not a [`FeedCursor`].
+/// A text is not a [`ChangeCursor`].
 #[derive(Debug, thiserror::Error)]
 #[error("`cursor` must be that of an earlier response, unchanged")]
-pub struct InvalidFeedCursor;
+pub struct InvalidChangeCursor;
 
-impl fmt::Display for FeedCursor {
+impl fmt::Display for ChangeCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text =
             |place: &Place| format!("{:x}-{:x}-{:x}-{:x}", place.position, place.complete, place.start, place.history);
@@ -93,13 +93,13 @@ impl fmt::Display for FeedCursor {
     }
 }
 
-impl FromStr for FeedCursor {
-    type Err = InvalidFeedCursor;
+impl FromStr for ChangeCursor {
+    type Err = InvalidChangeCursor;
 
-    fn from_str(text: &str) -> Result<Self, InvalidFeedCursor> {
+    fn from_str(text: &str) -> Result<Self, InvalidChangeCursor> {
         let numbers: Result<Vec<u64>, _> = text.split('-').map(|part| u64::from_str_radix(part, 16)).collect();
-        let numbers = numbers.map_err(|_| InvalidFeedCursor)?;
-        let (places, []) = numbers.as_chunks::<4>() else { return Err(InvalidFeedCursor) };
+        let numbers = numbers.map_err(|_| InvalidChangeCursor)?;
+        let (places, []) = numbers.as_chunks::<4>() else { return Err(InvalidChangeCursor) };
         let places =
             places.iter().map(|&[position, complete, start, history]| Place { history, position, complete, start });
         Ok(Self(places.collect()))
@@ -117,7 +117,7 @@ async fn resume(
     connection: &mut Connection<'_>,
     RecordId { tenant, pack, key, .. }: &RecordId,
     scopes: &[StorageScope],
-    cursor: &FeedCursor,
+    cursor: &ChangeCursor,
 ) -> Result<Option<BTreeMap<StorageScope, Reader>>, SqlError> {
     let selects =
         Vec::from_iter(counters::select(tenant, pack, scopes).into_iter().map(|query| query.with_lock(Lock::None)));
@@ -152,8 +152,8 @@ async fn resume(
     Ok((found == expected).then_some(readers))
 }
 
-fn cursor_of(readers: &BTreeMap<StorageScope, Reader>) -> FeedCursor {
-    FeedCursor(readers.values().map(|reader| reader.place).collect())
+fn cursor_of(readers: &BTreeMap<StorageScope, Reader>) -> ChangeCursor {
+    ChangeCursor(readers.values().map(|reader| reader.place).collect())
 }
 
 /// Returns the row that tells a reader of the `change`, or `None` if that has no effect on it. `rows` are the records
@@ -249,14 +249,14 @@ impl Records<'_> {
     pub async fn changes(
         self,
         prefix: &RecordId,
-        mut cursor: FeedCursor,
+        mut cursor: ChangeCursor,
         limit: u32,
     ) -> Result<Option<RecordChanges>, StoreError> {
         let scopes = self.scopes(prefix).await?;
         let mut pooled = self.store.read_connection().await?;
         let connection = &mut pooled.connection();
         if cursor.0.iter().all(|place| place.position == 0) {
-            cursor = FeedCursor::default();
+            cursor = ChangeCursor::default();
         }
         let Some(mut readers) = resume(connection, prefix, &scopes, &cursor).await? else { return Ok(None) };
         let is_behind = |reader: &Reader| reader.place.position < reader.last_number;

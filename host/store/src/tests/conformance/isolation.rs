@@ -152,7 +152,7 @@ async fn feed_has_only_the_changes_and_accepts_only_the_cursors_of_its_owner() {
     let records = fixture.store.records();
     let prefixes = owners.map(|owner| owner.record_id(RecordKind::Shared));
     for (prefix, value) in prefixes.iter().zip(["1", "2", "3"]) {
-        let page = records.changes(prefix, FeedCursor::default(), 9).await.unwrap().unwrap();
+        let page = records.changes(prefix, ChangeCursor::default(), 9).await.unwrap().unwrap();
         let values = Vec::from_iter(page.items.into_iter().map(|change| change.value));
         assert_eq!(values, [forebay_api::RawJson::exact(value.as_bytes())]);
         for reader in &prefixes {

@@ -8,7 +8,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{Node, Replication, Replicator, Started, free_addresses, postgres};
-use crate::database::daemon::{Guard, Home, find_binary, wait_until};
+use crate::database::daemon::{ChildProcess, Home, find_binary, wait_until};
 use crate::database::{Product, block_on};
 use crate::http::Connection;
 use crate::paths::fast_temp_dir;
@@ -29,7 +29,7 @@ const LEADER_TTL_SECONDS: u32 = 120;
 struct Patroni {
     /// The address of each node's server, and of its REST API.
     apis: Vec<(SocketAddr, SocketAddr)>,
-    _controller: Guard,
+    _controller: ChildProcess,
     _home: Home,
 }
 
