@@ -40,6 +40,9 @@ use crate::{Connector, Context, Failure, Output, Timestamp, clock};
 /// Bounds how many waits are probed each time that the flow is idle. If it has more, they take turns.
 const PROBED_WAITS_MAX: usize = 64;
 
+/// Roughly what a step adds to the journal, apart from its bodies.
+const STEP_BYTES: usize = 1_024;
+
 /// The reason why a step did not succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepErrorKind {
@@ -112,6 +115,8 @@ pub(crate) struct StepQueue {
     /// Whether the flow has changed any of its output since [`linger`] last moved its clocks ahead. That module does so
     /// after the flow has returned, to see whether a sleeping task is worth waiting for.
     pub(crate) has_new_output: Cell<bool>,
+    /// An estimate of the journal's size, from the responses so far.
+    pub(crate) journal_bytes: Cell<usize>,
     /// Whether the flow has learned that its run has been cancelled.
     is_cancelled: Cell<bool>,
     /// Whether the flow has changed its messages, timers or state after it learned of the cancellation, outside a
@@ -509,7 +514,10 @@ impl Executor<'_> {
     fn receive(&mut self, timer: Option<u64>) -> u64 {
         let steps::Completion { handle, outcome, elapsed } = steps::next(timer);
         let result = match outcome {
-            Outcome::Response(response) => Ok(response),
+            Outcome::Response(response) => {
+                self.queue.journal_bytes.update(|bytes| bytes.saturating_add(STEP_BYTES + response.body.len()));
+                Ok(response)
+            }
             Outcome::Error(error) => {
                 self.queue.is_cancelled.update(|is_cancelled| is_cancelled || error.kind == ErrorKind::RunCancelled);
                 Err((error.kind.into(), error.message))

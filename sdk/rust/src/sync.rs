@@ -2,14 +2,16 @@
 //!
 //! Changes come from webhooks and from *rounds*. A round lists all of the provider's pages, saves their records, and
 //! deletes the rows that the provider no longer has. This file has the public API, `sync/round.rs` the rounds,
-//! `sync/table.rs` the decision which of two changes is newer, and `sync/clear.rs` the removal of everything.
+//! `sync/listing.rs` their shortcut for unchanged pages, `sync/table.rs` the decision which of two changes is newer, and
+//! `sync/clear.rs` the removal of everything.
 //!
 //! The TypeScript SDK has the same helper. Its `sync.ts` explains why the table converges.
 //!
-//! A round's flow *continues as itself*: it ends after each page, and the host starts it afresh with the next position.
+//! A round's flow *continues as itself*: it ends after a few pages, and the host starts it afresh with the next position.
 //! Runs with the same *source*, a key that names what they are about, execute one after another.
 
 mod clear;
+mod listing;
 mod round;
 mod table;
 
@@ -141,7 +143,7 @@ pub struct SyncReport {
     pub unconfirmed: Option<u64>,
 }
 
-/// The [progress](Context::progress) that a round sets after each page. The numbers are those of the current pass.
+/// The [progress](Context::progress) that a round sets after each execution. The numbers are those of the current pass.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncProgress {
     /// Counts from 1. A round lists everything again, up to four times in all, if stored rows were missing.
@@ -174,7 +176,7 @@ pub struct Syncer<'a, S> {
 impl<S: PagedSync> Syncer<'_, S> {
     /// Saves all of the provider's records, and deletes the rows of all others. The last run's result is a [`SyncReport`].
     ///
-    /// Return this from one of the pack's `flows`, which then continues as itself for each page. Its input must be absent
+    /// Return this from one of the pack's `flows`, which then continues as itself every few pages. Its input must be absent
     /// or an object, which gains the field `sync`. Give all rounds the same source, such as that of their schedule, so that
     /// they do not overlap. The run's progress is a [`SyncProgress`].
     ///
@@ -214,7 +216,8 @@ async fn apply_one<S: PagedSync>(
     mut table: Table<'_, S>,
     change: Option<Change<S::Row>>,
 ) -> Result<Option<SkippedRecord>, Failure> {
-    table.apply(Vec::from_iter(change)).await?;
+    let targets = table.record(Vec::from_iter(change)).await?;
+    table.write(targets, None).await?;
     if !table.skipped.is_empty() {
         table.ctx.note("skipped a record");
     }

@@ -27,6 +27,8 @@ import { keepShapes } from "./shapes.js";
 const LINGER_MS = minutes(5);
 /** The skips in a row that may have no effect. Beyond that, a timer probably keeps setting itself. */
 const SKIPS_MAX = 1_000;
+/** Roughly what a step adds to the journal, apart from its bodies. */
+const STEP_BYTES = 1_024;
 const RUN_CANCELLED = "the run was cancelled";
 
 /** @internal */
@@ -168,6 +170,11 @@ export class Steps {
   #changed?: Set<Wait>;
   /** The flow's answer to the request that caused it. */
   #response?: StepPromise;
+
+  /** An estimate of the journal's size, from the responses so far. */
+  journalBytes = 0;
+  /** Whether the flow has changed its output, such as its messages or its state. */
+  hasOutput = false;
 
   /** Whether the flow's function has been called. */
   hasStarted = false;
@@ -337,6 +344,7 @@ export class Steps {
    * Notes that the flow changes its output. That is an effect, so any time that it has skipped must then really pass.
    */
   touchOutput(): void {
+    this.hasOutput = true;
     if (this.#skip) this.#skip.hasEffect = true;
   }
 
@@ -413,7 +421,9 @@ export class Steps {
     const promise = this.#inFlight[handle];
     delete this.#inFlight[handle];
     this.inFlightCount--;
-    this.#settle(promise, outcome.tag === "error" ? this.#noteError(outcome.val) : outcome, handle);
+    if (outcome.tag === "error") return this.#settle(promise, this.#noteError(outcome.val), handle);
+    this.journalBytes += STEP_BYTES + outcome.val.body.length;
+    this.#settle(promise, outcome, handle);
   }
 
   /** Notes a cancellation, and returns the outcome as the flow sees it. */

@@ -9,6 +9,9 @@
 // While the seal holds, a batch that equals its summary goes straight to the table, which repairs rows that others have
 // changed. A round that finds nothing new thus reads no entry of a key, and writes nothing.
 //
+// Consecutive batches share their steps as a *bundle*, if they are no larger than one batch may be, and have no key in
+// common. Each keeps its own summary, so the next round can bundle them differently.
+//
 // After any other listing, the round compares the *checksum* of the listed keys with that of the stored rows. It is a
 // sum of hashes, so it does not depend on the order, and fits in the round's position. If the two are equal, no row is
 // missing. Otherwise the round marks the keys in the summaries, and sweeps the rest (see sync.ts).
@@ -16,7 +19,7 @@
 import type { Context } from "./context.js";
 import { StepError } from "./failure.js";
 import type { RecordWrite, StoredRecord } from "./records.js";
-import { type Change, type Table, toBatches } from "./sync-table.js";
+import { type Batch, type Change, type Table, hasRoom, toBatches } from "./sync-table.js";
 import { codec, encodeJson } from "./text.js";
 
 /** A checksum has 48 bits, so that a number holds the sum of two exactly. */
@@ -50,6 +53,15 @@ export interface ListingState {
   revision?: number;
 }
 
+/** The batches that wait to be applied. */
+interface Bundle<Row> extends Batch<Row> {
+  keys: Set<string>;
+  /** What each batch's summary needs, and the key of its record. */
+  parts: { recordKey: string; digest: string; keys: string[]; changes: Change<Row>[] }[];
+}
+
+const newBundle = <Row>(): Bundle<Row> => ({ changes: [], bytes: 0, characters: 0, keys: new Set(), parts: [] });
+
 /**
  * Adds keys to a checksum.
  *
@@ -68,6 +80,9 @@ export class Listing<T, Row extends object> {
   readonly #ctx: Context;
   readonly #table: Table<T, Row>;
   readonly #state: ListingState;
+  #bundle = newBundle<Row>();
+  /** The number of rows that the table has accepted. */
+  saved = 0;
 
   constructor(ctx: Context, table: Table<T, Row>, state: ListingState) {
     this.#ctx = ctx;
@@ -75,21 +90,34 @@ export class Listing<T, Row extends object> {
     this.#state = state;
   }
 
-  /** Applies those of a page's changes that are not out of date, and returns how many the table has accepted. */
-  async apply(changes: Change<Row>[]): Promise<number> {
-    let count = 0;
-    for (const batch of toBatches(changes)) {
-      const summaryKey = this.#summaryKey(this.#state.batches++);
-      const keys = batch.map(({ key }) => key);
-      const content = [keys, batch.map(({ version }) => version), batch.map(({ row }) => row)];
+  /** Adds the changes of a page. The last of them wait for those of the next page, or for `flush`. */
+  async add(page: Change<Row>[]): Promise<void> {
+    for (const { changes, bytes, characters } of toBatches(page)) {
+      const keys = changes.map(({ key }) => key);
+      const keySet = new Set(keys);
+      const fits = hasRoom(this.#bundle, keys.length, bytes, characters) && keySet.isDisjointFrom(this.#bundle.keys);
+      if (!fits) await this.flush();
+      const content = [keys, changes.map(({ version }) => version), changes.map(({ row }) => row)];
       const digest = codec.fingerprint(encodeJson(content));
-      const usable = batch.filter(({ row }) => row);
-      const isSealed = await this.#matchSealed(summaryKey, digest);
-      const winners = isSealed ? usable : await this.#record(batch, summaryKey, { digest, keys });
-      if (winners.length < usable.length) this.#state.maySeal = false;
-      count += (await this.#table.write(winners, this.#state.revision)).size;
+      const bundle = this.#bundle;
+      bundle.parts.push({ recordKey: this.#summaryKey(this.#state.batches++), digest, keys, changes });
+      bundle.keys = bundle.keys.size > 0 ? bundle.keys.union(keySet) : keySet;
+      bundle.changes.push(...changes);
+      bundle.bytes += bytes;
+      bundle.characters += characters;
     }
-    return count;
+  }
+
+  /** Applies those of the waiting changes that are not out of date. */
+  async flush(): Promise<void> {
+    const bundle = this.#bundle;
+    if (bundle.parts.length === 0) return;
+    this.#bundle = newBundle();
+    const usable = bundle.changes.filter(({ row }) => row);
+    const winners = (await this.#matchSealed(bundle)) ? usable : await this.#record(bundle);
+    if (winners.length < usable.length) this.#state.maySeal = false;
+    const refused = await this.#table.write(winners, this.#state.revision);
+    this.saved += winners.length - refused.size;
   }
 
   /** Ends the listing after its last page. Returns `true` if it equals the sealed one, so that no row is missing. */
@@ -132,42 +160,52 @@ export class Listing<T, Row extends object> {
     }
   }
 
-  /** Returns whether a batch equals its summary, and the seal holds. */
-  async #matchSealed(summaryKey: string, digest: string): Promise<boolean> {
+  /** Returns whether a bundle's batches equal their summaries, and the seal holds. */
+  async #matchSealed({ parts }: Bundle<Row>): Promise<boolean> {
     const state = this.#state;
     if (!state.isUnchanged) return false;
-    const found = await this.#ctx.records.getMany<Summary>([summaryKey, this.#table.revision, this.#table.seal]);
-    const summary = found.get(summaryKey)?.value;
+    const { revision, seal } = this.#table;
+    const found = await this.#ctx.records.getMany<Summary>([...parts.map((part) => part.recordKey), revision, seal]);
     this.#noteRevision(found);
-    state.isUnchanged = summary?.digest === digest && this.#isSealed(found);
-    if (state.isUnchanged) state.checksum = (state.checksum + summary!.checksum) % CHECKSUM_MODULUS;
-    return state.isUnchanged;
+    state.isUnchanged =
+      this.#isSealed(found) && parts.every(({ recordKey, digest }) => found.get(recordKey)?.value.digest === digest);
+    if (!state.isUnchanged) return false;
+    for (const { recordKey } of parts) this.#addToChecksum(found.get(recordKey)!.value.checksum);
+    return true;
   }
 
-  /** Stores a batch's summary and those of its changes that are not out of date, and returns those. */
-  async #record(batch: Change<Row>[], key: string, content: Omit<Summary, "checksum">): Promise<Change<Row>[]> {
+  /** Stores a bundle's summaries and those of its changes that are not out of date, and returns those. */
+  async #record({ changes, parts }: Bundle<Row>): Promise<Change<Row>[]> {
     const table = this.#table;
     const state = this.#state;
-    const found = await table.readEntries(batch, [key, table.revision]);
+    const found = await table.readEntries(changes, [...parts.map((part) => part.recordKey), table.revision]);
     this.#noteRevision(found);
-    const { winners, writes } = table.decide(batch, found, "revision");
-    const won = new Set(winners);
-    const withRows = batch.filter((change) => won.has(change) || found.get(table.seen + change.key)?.value.digest);
-    const checksum = addKeys(0, withRows.map((change) => change.key));
-    state.checksum = (state.checksum + checksum) % CHECKSUM_MODULUS;
-
-    const stored: Summary | undefined = found.get(key)?.value;
-    const summary: RecordWrite = { key, value: { ...content, checksum } };
-    if (stored?.digest !== content.digest || stored.checksum !== checksum) writes.push(summary);
-    if (writes.length === 0) return winners;
-    state.revision = await table.tryWrite([...writes, table.revise(state.revision)]);
+    const { winners, writes } = table.decide(changes, found, "revision");
+    const won = winners.length < changes.length && new Set(winners);
+    const summaries: RecordWrite[] = [];
+    for (const { recordKey, digest, keys, changes } of parts) {
+      const withRows = won
+        ? keys.filter((key, index) => won.has(changes[index]) || found.get(table.seen + key)?.value.digest)
+        : keys;
+      const stored: Summary | undefined = found.get(recordKey)?.value;
+      const checksum = addKeys(0, withRows);
+      this.#addToChecksum(checksum);
+      if (stored?.digest === digest && stored.checksum === checksum) continue;
+      summaries.push({ key: recordKey, value: { digest, keys, checksum } });
+    }
+    if (writes.length + summaries.length === 0) return winners;
+    state.revision = await table.tryWrite([...writes, ...summaries, table.revise(state.revision)]);
     if (state.revision !== undefined) return winners;
 
     // Another run has got in between. Conditions on single keys succeed even if such runs keep coming.
     state.maySeal = false;
-    const recorded = await table.record(batch);
-    await this.#ctx.records.write([summary, table.revise()]);
+    const recorded = await table.record(changes);
+    await this.#ctx.records.write([...summaries, table.revise()]);
     return recorded;
+  }
+
+  #addToChecksum(checksum: number): void {
+    this.#state.checksum = (this.#state.checksum + checksum) % CHECKSUM_MODULUS;
   }
 
   #noteRevision(found: Map<string, StoredRecord>): void {

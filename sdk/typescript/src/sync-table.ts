@@ -88,6 +88,17 @@ export interface Change<Row> extends Entry {
   json?: Uint8Array;
 }
 
+/**
+ * Changes of distinct keys, with the size of their rows and of their keys.
+ *
+ * @internal
+ */
+export interface Batch<Row> {
+  changes: Change<Row>[];
+  bytes: number;
+  characters: number;
+}
+
 /** What the table should have for a key. Without a row, that is nothing. */
 type Target<Row> = Pick<Change<Row>, "key" | "row" | "json" | "digest">;
 
@@ -222,12 +233,11 @@ export class Table<T, Row extends object> {
   }
 
   /**
-   * Saves and deletes rows until they agree with the records, and returns the keys that the table has accepted.
+   * Saves and deletes rows until they agree with the records, and returns the keys that the table has refused.
    *
    * `revision` is a version of the revision at which the targets were current. While it stays, no entry is read.
    */
   async write(targets: Target<Row>[], revision?: number): Promise<Set<string>> {
-    const accepted = new Set(targets.map(({ key }) => key));
     const refusals = new Map<string, string>();
     for (let attempt = 0; attempt < ATTEMPTS_MAX && targets.length > 0; attempt++) {
       if (refusals.size > 0) for (const { key } of targets) refusals.delete(key);
@@ -238,11 +248,8 @@ export class Table<T, Row extends object> {
       targets = isCurrent ? [] : await this.#findOvertaken(targets);
     }
     for (const { key } of targets) refusals.set(key, "it changes faster than it can be saved");
-    for (const [key, reason] of refusals) {
-      accepted.delete(key);
-      this.#skip(key, reason);
-    }
-    return accepted;
+    for (const [key, reason] of refusals) this.#skip(key, reason);
+    return new Set(refusals.keys());
   }
 
   /** Reads the records `others`, and the `seen` and `gone` entries of the targets. */
@@ -396,29 +403,39 @@ function parseTime(text: string): number {
  *
  * @internal
  */
-export function toBatches<Row>(changes: Change<Row>[]): Change<Row>[][] {
+export function toBatches<Row>(changes: Change<Row>[]): Batch<Row>[] {
   const newest = new Map<string, Change<Row>>();
   for (const change of changes) {
     const other = newest.get(change.key);
     if (!other?.row || (change.row && compare(change.version, other.version) >= 0)) newest.set(change.key, change);
   }
-  const batches: Change<Row>[][] = [];
-  let last: Change<Row>[] | undefined;
-  let bytes = 0;
-  let characters = 0;
+  const batches: Batch<Row>[] = [];
+  let last: Batch<Row> | undefined;
   for (const change of newest.values()) {
-    const size = change.json?.length ?? 0;
-    bytes += size;
-    characters += change.key.length;
-    if (last && last.length < BATCH_KEYS_MAX && bytes <= BATCH_BYTES_MAX && characters <= BATCH_KEY_CHARACTERS_MAX) {
-      last.push(change);
+    const bytes = change.json?.length ?? 0;
+    const characters = change.key.length;
+    if (last && hasRoom(last, 1, bytes, characters)) {
+      last.changes.push(change);
+      last.bytes += bytes;
+      last.characters += characters;
     } else {
-      batches.push((last = [change]));
-      bytes = size;
-      characters = change.key.length;
+      batches.push((last = { changes: [change], bytes, characters }));
     }
   }
   return batches;
+}
+
+/**
+ * Returns whether a batch can take this many further keys.
+ *
+ * @internal
+ */
+export function hasRoom(batch: Batch<unknown>, keys: number, bytes: number, characters: number): boolean {
+  return (
+    batch.changes.length + keys <= BATCH_KEYS_MAX &&
+    batch.bytes + bytes <= BATCH_BYTES_MAX &&
+    batch.characters + characters <= BATCH_KEY_CHARACTERS_MAX
+  );
 }
 
 /**

@@ -1,7 +1,7 @@
 // The helper for paged syncs, which keeps a table of the application equal to a provider's data.
 //
 // Changes come from webhooks and from *rounds*. A round saves everything that the provider lists, and deletes the rows
-// of everything else. Each execution of its flow deals with one page, and passes its `Position` to the next.
+// of everything else. Each execution of its flow deals with a few pages, and passes its `Position` to the next.
 //
 // After its first *pass* over all pages, a round usually knows that no row has been deleted (see sync-listing.ts).
 // Otherwise it finds out which by mark and sweep. It writes the `seen` *entry* of each listed key, a record in the
@@ -15,11 +15,11 @@
 // A listed record gets the time at which its round began, because the provider's cursor may read a snapshot from then.
 // sync-table.ts explains why the table converges despite concurrent webhooks.
 //
-// sdk/rust/src/sync.rs keeps the same rows and entries, but marks and sweeps in every round.
+// sdk/rust/src/sync.rs is the same helper for Rust, with the same records.
 
 import { ambient } from "./ambient.js";
 import type { Context } from "./context.js";
-import { Failure } from "./failure.js";
+import { Failure, unwrapFailure } from "./failure.js";
 import { type RecordWrite, Records, isMassDeletion } from "./records.js";
 import { Listing, type ListingState, type Summary, addKeys } from "./sync-listing.js";
 import { BATCH_KEYS_MAX, type Entry, Table, toVersion } from "./sync-table.js";
@@ -27,6 +27,12 @@ import { type Key, codec, encodeJson } from "./text.js";
 
 /** How often a round lists everything in search of the records that it has missed. */
 const PASSES_MAX = 4;
+/** This many pages of a pass get an execution each, so that a new connection shows its rows and progress at once. */
+const SINGLE_PAGES = 10;
+/** Afterwards, an execution lists further pages until it reaches one of these, which are far below a run's limits. */
+const EXECUTION_PAGES_MAX = 20;
+const EXECUTION_JOURNAL_BYTES_MAX = 1024 * 1024;
+const EXECUTION_MS_MAX = 5_000;
 /** How many pages in a row may repeat the cursor or the keys of the one before. */
 const REPEATED_PAGES_MAX = 10;
 /** A provider that filters after paging can have many empty pages in a row. */
@@ -101,7 +107,7 @@ export interface SyncReport {
   unconfirmed?: number;
 }
 
-/** The progress that a round sets after each page. The numbers are those of the current pass. */
+/** The progress that a round sets after each execution. The numbers are those of the current pass. */
 export interface SyncProgress {
   /** Counts from 1. A round lists everything again, up to four times in all, if stored rows were missing. */
   pass: number;
@@ -120,9 +126,9 @@ export interface Sync<T> {
   /**
    * Saves all of the provider's records, and deletes the rows of all others.
    *
-   * Return this from one of the pack's `flows`, which then continues as itself for each page. Its input must be absent
-   * or an object, which gains the property `sync`. Give all rounds the same source, such as that of their schedule, so
-   * that they do not overlap. The run's progress is a {@link SyncProgress}.
+   * Return this from one of the pack's `flows`, which then continues as itself every few pages. Its input must be
+   * absent or an object, which gains the property `sync`. Give all rounds the same source, such as that of their
+   * schedule, so that they do not overlap. The run's progress is a {@link SyncProgress}.
    *
    * A mass deletion is only reported, unless the input's `confirm_deletions` is at least its number of rows. So is any
    * deletion if a record is listed without a key.
@@ -315,7 +321,7 @@ class Round<T, Row extends object> {
     this.#listing = new Listing(ctx, this.#table, position.pass.listing);
   }
 
-  /** Deals with one page of the current phase. `confirmed` is the input's `confirm_deletions`. */
+  /** Does the next part of the current phase. `confirmed` is the input's `confirm_deletions`. */
   async advance(confirmed: number): Promise<void> {
     const { phase, report } = this.#position;
     if (phase === "list") await this.#list();
@@ -329,7 +335,38 @@ class Round<T, Row extends object> {
   }
 
   async #list(): Promise<void> {
-    const { at, pass, passes, report } = this.#position;
+    const position = this.#position;
+    const startedAt = Date.now();
+    let hasNext = true;
+    try {
+      for (let pages = 0; hasNext && (pages === 0 || this.#mayListMore(pages, startedAt)); pages++) {
+        hasNext = await this.#listPage();
+      }
+    } catch (error) {
+      // The pages before are saved all the same. But the host only repeats a request that no other step has followed.
+      const failure = unwrapFailure(error);
+      if (!(failure instanceof Failure && failure.kind === "retry-step")) await this.#listing.flush();
+      throw error;
+    }
+    await this.#listing.flush();
+    position.report.saved += this.#listing.saved;
+    if (this.#table.skipped.some(({ key }) => !key)) position.hasKeyless = true;
+    if (hasNext) return;
+    if (await this.#listing.finish()) this.#keepRows();
+    else position.phase = position.passes === 1 ? "compare" : "count";
+  }
+
+  /** Returns whether this execution has room for another page. Its output and its log have limits too. */
+  #mayListMore(pages: number, startedAt: number): boolean {
+    const { journalBytes, hasOutput } = ambient.steps;
+    if (this.#position.pass.pages <= SINGLE_PAGES || hasOutput || this.#table.skipped.length > 0) return false;
+    const elapsed = Date.now() - startedAt;
+    return pages < EXECUTION_PAGES_MAX && journalBytes < EXECUTION_JOURNAL_BYTES_MAX && elapsed < EXECUTION_MS_MAX;
+  }
+
+  /** Adds the next page to the listing, and returns whether another follows. */
+  async #listPage(): Promise<boolean> {
+    const { at, pass } = this.#position;
     const { records, next, total } = await this.#definition.page(this.#ctx, pass.cursor);
     if (!Array.isArray(records)) throw Failure.reject("the `records` of a page must be an array");
     // Some providers give a total of 0 beyond the last page, or none.
@@ -341,14 +378,13 @@ class Round<T, Row extends object> {
       pass.total = Math.min(total, pass.total ?? Infinity);
     }
     const changes = records.map((record) => this.#table.read(record, "listed", at)).filter((change) => !!change);
-    report.saved += await this.#listing.apply(changes);
+    await this.#listing.add(changes);
 
     pass.pages += 1;
     pass.listed += records.length;
-    if (this.#table.skipped.some(({ key }) => !key)) this.#position.hasKeyless = true;
-    if (next != null && next !== false && next !== "") return turnPage(pass, next, changes.map(({ key }) => key));
-    if (await this.#listing.finish()) this.#keepRows();
-    else this.#position.phase = passes === 1 ? "compare" : "count";
+    if (next == null || next === false || next === "") return false;
+    turnPage(pass, next, changes.map(({ key }) => key));
+    return true;
   }
 
   /** Adds the next page of rows to their checksum, and after the last one compares that with the listing's. */
@@ -440,10 +476,10 @@ class Round<T, Row extends object> {
     // The row of an expired entry is deleted once more, in case a run has saved it and was cancelled before it could
     // notice the deletion.
     const due = (await this.#nextRecords<Entry>(gone)).filter(({ value }) => !value.done || isExpired(value));
-    const accepted = await this.#table.write(due.map(({ key }) => ({ key: key.slice(gone.length) })));
+    const refused = await this.#table.write(due.map(({ key }) => ({ key: key.slice(gone.length) })));
     const writes: RecordWrite[] = [];
     for (const { key, value, version } of due) {
-      if (!accepted.has(key.slice(gone.length))) continue;
+      if (refused.has(key.slice(gone.length))) continue;
       if (!value.done) position.report.deleted += 1;
       const done = { ...value, done: true };
       if (!isExpired(value)) writes.push({ key, version, value: done });

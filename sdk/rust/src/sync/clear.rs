@@ -47,7 +47,7 @@ async fn delete_page<S: PagedSync>(table: &Table<'_, S>, prefix: &str) -> Result
         let writes = record_keys.iter().flat_map(|[row, seen, gone]| {
             [records.delete(row.as_str()), records.delete(seen.as_str()), records.put(gone.as_str(), &entry)]
         });
-        records.write(writes).await?;
+        records.write(writes.chain([records.delete(table.revision_key())])).await?;
     }
     table.definition.delete(table.ctx, &keys).await?;
     records.write(record_keys.into_iter().map(|[_, _, gone]| records.delete(gone))).await?;

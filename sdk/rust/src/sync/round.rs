@@ -1,20 +1,23 @@
 //! The rounds of a sync. A *round* saves everything that a provider lists, and deletes the rows of everything else.
 //!
-//! `Syncer::round` calls [`run`]. Each execution of the flow deals with one page, and passes its [`Position`] to the
-//! next with `continue_as`. A *pass* is one listing of all pages.
+//! `Syncer::round` calls [`run`]. Each execution of the flow deals with a few pages, and passes its [`Position`] to
+//! the next with `continue_as`. A *pass* is one listing of all pages.
 //!
-//! Deletions are found by mark and sweep. Saving a key writes its `seen` *entry*, a record in the host's key-value
-//! store (see `table.rs`). After the first pass, the entries that have not been written are swept, and a row without
-//! one is *missing*. Pages can shift while they are read, so missing rows are deleted only once another pass has found
-//! none of them.
+//! After its first pass, a round usually knows that no row has been deleted (see `listing.rs`). Otherwise it finds out
+//! which by mark and sweep. It writes the `seen` *entry* of each listed key, a record in the host's key-value store (see
+//! `table.rs`), and has the host delete the entries that nobody has written since the round began. A row without one is
+//! *missing*. Pages can shift while they are read, so missing rows are deleted only once another pass has found none of
+//! them.
 
 use std::collections::BTreeSet;
+use std::mem;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::table::{BATCH_KEYS_MAX, Change, Entry, Kind, Table, Target, fingerprint};
+use super::listing::{Bundle, Checksum, Listing, Summary};
+use super::table::{BATCH_KEYS_MAX, Change, Entry, Kind, Table, Target, fingerprint, into_batches};
 use super::{PagedSync, SyncPage, SyncProgress, SyncReport};
 use crate::encode::write_json;
 use crate::records::is_mass_deletion;
@@ -22,12 +25,21 @@ use crate::{Context, Failure, Record, RecordPage, Round, clock, log};
 
 /// How often a round lists everything in search of the records that it has missed.
 const PASSES_MAX: u32 = 4;
+/// This many pages of a pass get an execution each, so that a new connection shows its rows and progress at once.
+const SINGLE_PAGES: u64 = 10;
+/// Afterwards, an execution lists further pages until it reaches one of these, which are far below a run's limits.
+const EXECUTION_PAGES_MAX: usize = 20;
+const EXECUTION_JOURNAL_BYTES_MAX: usize = 1 << 20;
+const EXECUTION_MS_MAX: i64 = 5_000;
 /// How many pages in a row may repeat the cursor or the keys of the one before.
 const REPEATED_PAGES_MAX: u32 = 10;
 /// A provider that filters after paging can have many empty pages in a row.
 const EMPTY_PAGES_MAX: u32 = 1_000;
 /// For how long rounds revisit a deletion. After that, only webhooks look it up.
 const DELETION_LIFETIME_MS: i64 = 7 * 86_400_000;
+/// How many rows one execution compares, and how many summaries it marks.
+const COMPARED_ROWS_MAX: usize = 1_000;
+const MARKED_SUMMARIES_MAX: usize = 10;
 const REPORTED_RECORDS_MAX: usize = 100;
 /// If this many records are skipped and none is saved, the round fails, because the pack is probably at fault.
 const SUSPECT_SKIPS_MIN: u64 = 10;
@@ -67,6 +79,10 @@ struct Position<C> {
 enum Phase {
     /// Saves the provider's pages.
     List,
+    /// Compares the listed keys with those of the rows.
+    Compare,
+    /// Removes the entries of the keys that were not listed.
+    Sweep,
     /// Counts the missing rows.
     Count,
     /// Records that the missing rows are gone.
@@ -93,6 +109,11 @@ struct Pass {
     found: u64,
     /// How many have none.
     missing: u64,
+    #[serde(default)]
+    listing: Listing,
+    /// The checksum of the stored rows that have been compared.
+    #[serde(default)]
+    compared: Checksum,
 }
 
 pub(super) async fn run<S: PagedSync>(mut table: Table<'_, S>) -> Result<(), Failure> {
@@ -109,6 +130,8 @@ pub(super) async fn run<S: PagedSync>(mut table: Table<'_, S>) -> Result<(), Fai
     let confirmed = rest.get("confirm_deletions").and_then(Value::as_u64).unwrap_or(0);
     match position.phase {
         Phase::List => position.list(&mut table).await?,
+        Phase::Compare => position.compare(&table).await?,
+        Phase::Sweep => position.sweep(&table).await?,
         Phase::Count => position.count(&table, confirmed).await?,
         Phase::Mark => position.mark(&table).await?,
         Phase::Delete | Phase::End => position.delete(&mut table).await?,
@@ -155,7 +178,7 @@ impl<C: Serialize> Position<C> {
             phase: Phase::List,
             cursor: None,
             after: None,
-            pass: Pass::default(),
+            pass: Pass { listing: Listing::first(), ..Pass::default() },
             passes: 1,
             missing: None,
             has_keyless: false,
@@ -164,6 +187,54 @@ impl<C: Serialize> Position<C> {
     }
 
     async fn list<S: PagedSync<Cursor = C>>(&mut self, table: &mut Table<'_, S>) -> Result<(), Failure> {
+        let mut bundle = Bundle::default();
+        let has_next = self.list_pages(table, &mut bundle).await;
+        // The pages before a failure are saved too. But the host only repeats a request that no other step has followed.
+        if !matches!(has_next, Err(Failure::RetryStep { .. })) {
+            self.report.saved += self.pass.listing.apply(table, bundle).await?;
+        }
+        self.has_keyless |= table.skipped.iter().any(|skipped| skipped.key.as_deref().is_none_or(str::is_empty));
+        if has_next? {
+            return Ok(());
+        }
+        self.cursor = None;
+        if self.pass.listing.finish(table).await? {
+            self.keep_rows();
+        } else {
+            self.phase = if self.passes == 1 { Phase::Compare } else { Phase::Count };
+        }
+        Ok(())
+    }
+
+    /// Lists as many pages as this execution has room for, and returns whether another follows.
+    async fn list_pages<S: PagedSync<Cursor = C>>(
+        &mut self,
+        table: &mut Table<'_, S>,
+        bundle: &mut Bundle<S::Row>,
+    ) -> Result<bool, Failure> {
+        let steps = &table.ctx.steps;
+        let ends_at = clock::now().as_millis() + EXECUTION_MS_MAX;
+        for _ in 0..EXECUTION_PAGES_MAX {
+            if !self.list_page(table, bundle).await? {
+                return Ok(false);
+            }
+            // An execution's output and its log have limits too.
+            let has_output = steps.has_new_output.get() || !table.skipped.is_empty();
+            let is_full =
+                steps.journal_bytes.get() >= EXECUTION_JOURNAL_BYTES_MAX || clock::now().as_millis() >= ends_at;
+            if self.pass.pages <= SINGLE_PAGES || has_output || is_full {
+                break;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Adds the next page to `bundle`, which is applied whenever it is full. Returns whether another page follows.
+    async fn list_page<S: PagedSync<Cursor = C>>(
+        &mut self,
+        table: &mut Table<'_, S>,
+        bundle: &mut Bundle<S::Row>,
+    ) -> Result<bool, Failure> {
         let SyncPage { records, next, total } = table.definition.page(table.ctx, self.cursor.as_ref()).await?;
         // Some providers give a total of 0 beyond the last page. The total can also change between pages, and the
         // lowest one counts.
@@ -175,23 +246,60 @@ impl<C: Serialize> Position<C> {
         let changes =
             Vec::from_iter(records.into_iter().filter_map(|record| table.read(record, Kind::Listed, self.at)));
         let keys = BTreeSet::from_iter(changes.iter().map(|change| change.key.clone()));
-        self.has_keyless |= table.skipped.iter().any(|skipped| skipped.key.as_deref().is_none_or(str::is_empty));
-        self.report.saved += table.apply(changes).await? as u64;
+        for batch in into_batches(changes) {
+            if !bundle.can_take(&batch) {
+                self.report.saved += self.pass.listing.apply(table, mem::take(bundle)).await?;
+            }
+            bundle.push(batch);
+        }
 
         let next_json = write_json(&next)?;
-        if !matches!(next_json.as_str(), "null" | "\"\"") {
-            self.pass.turn_page(&write_json(&self.cursor)?, &next_json, &keys)?;
-            self.cursor = next;
+        if matches!(next_json.as_str(), "null" | "\"\"") {
+            return Ok(false);
+        }
+        self.pass.turn_page(&write_json(&self.cursor)?, &next_json, &keys)?;
+        self.cursor = next;
+        Ok(true)
+    }
+
+    /// Adds the next page of rows to their checksum, and after the last one compares that with the listing's.
+    async fn compare<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(), Failure> {
+        for row in self.next_records::<IgnoredAny>(table.ctx, &table.rows, COMPARED_ROWS_MAX).await? {
+            self.pass.compared = self.pass.compared.with_key(&row.key[table.rows.len()..]);
+        }
+        if self.after.is_some() {
             return Ok(());
         }
-        if self.passes == 1 {
-            // The sweep removes the `seen` entries that this round has not written, and no rows. A row stays missing
-            // until a later pass, round or webhook writes its entry again.
-            table.ctx.records().sweep(table.seen.as_str(), self.round).confirm_deletions(u64::MAX).finish().await?;
+        if self.pass.compared == self.pass.listing.checksum {
+            self.pass.listing.seal(table).await?;
+            self.keep_rows();
+        } else {
+            self.phase = Phase::Sweep;
         }
-        self.cursor = None;
-        self.phase = Phase::Count;
         Ok(())
+    }
+
+    /// Marks the keys of the next summaries, and after the last ones sweeps the other keys' entries.
+    async fn sweep<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(), Failure> {
+        for summary in self.next_records::<Summary>(table.ctx, &table.summaries, MARKED_SUMMARIES_MAX).await? {
+            summary.value.mark(table).await?;
+        }
+        if self.after.is_none() {
+            table.revise().await?;
+            // This removes only entries. A row stays missing until a later pass, round or webhook writes its entry again.
+            table.ctx.records().sweep(table.seen.as_str(), self.round).confirm_deletions(u64::MAX).finish().await?;
+            self.phase = Phase::Count;
+        }
+        Ok(())
+    }
+
+    /// Ends the search for missing rows, and deletes none of those that it has found.
+    fn keep_rows(&mut self) {
+        self.report.complete = self.pass.is_whole() && self.pass.missing == 0;
+        if !self.report.complete {
+            log::warn("the listings are short or disagree: missing rows are kept");
+        }
+        self.phase = Phase::Delete;
     }
 
     /// `confirmed` is the input's `confirm_deletions`.
@@ -204,10 +312,9 @@ impl<C: Serialize> Position<C> {
         }
 
         // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
-        let Pass { listed, total, found, missing, .. } = self.pass;
-        // A pass is whole if it has as many records as the provider's total. Only a whole pass is evidence that a row is
-        // gone. An unchanged count of missing rows shows that this pass has found none of them.
-        let is_whole = listed >= total.unwrap_or(0);
+        // An unchanged count of missing rows shows that this pass has found none of them.
+        let Pass { total, found, missing, .. } = self.pass;
+        let is_whole = self.pass.is_whole();
         let is_last = self.passes >= PASSES_MAX;
         // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last
         // pass does without that, because the provider's total may count the duplicates.
@@ -224,11 +331,7 @@ impl<C: Serialize> Position<C> {
             self.report.complete = true;
             self.phase = Phase::Mark;
         } else if missing == 0 || is_last {
-            self.report.complete = is_whole && missing == 0;
-            if !self.report.complete {
-                log::warn("the listings are short or disagree: missing rows are kept");
-            }
-            self.phase = Phase::Delete;
+            self.keep_rows();
         } else {
             // Begin another pass. It saves every row again, so the report starts afresh.
             self.missing = is_whole.then_some(missing);
@@ -257,15 +360,15 @@ impl<C: Serialize> Position<C> {
         let ctx = table.ctx;
         let prefix_bytes = table.gone.len();
         let expired_before = self.at - DELETION_LIFETIME_MS;
-        let mut due: Vec<Record<Entry>> = self.next_records(ctx, &table.gone).await?;
+        let mut due: Vec<Record<Entry>> = self.next_records(ctx, &table.gone, BATCH_KEYS_MAX).await?;
         // The row of an expired entry is deleted once more, in case a run has saved it and was cancelled before it
         // could notice the deletion.
         due.retain(|record| !record.value.done || record.value.at < expired_before);
         let targets = due.iter().map(|record| Target { key: record.key[prefix_bytes..].to_owned(), row: None });
-        let accepted = table.write(targets.collect()).await?;
+        let refused = table.write(targets.collect(), None).await?;
         let mut writes = Vec::new();
         for Record { key, version, value: mut entry } in due {
-            if !accepted.contains(&key[prefix_bytes..]) {
+            if refused.contains(&key[prefix_bytes..]) {
                 continue;
             }
             self.report.deleted += u64::from(!entry.done);
@@ -288,12 +391,12 @@ impl<C: Serialize> Position<C> {
 
     /// Looks through the next page of rows. Returns how many have an entry, and the keys of the others.
     async fn find_missing<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(u64, Vec<String>), Failure> {
-        let rows: Vec<Record<IgnoredAny>> = self.next_records(table.ctx, &table.rows).await?;
+        let rows: Vec<Record<IgnoredAny>> = self.next_records(table.ctx, &table.rows, BATCH_KEYS_MAX).await?;
         if rows.is_empty() {
             return Ok((0, Vec::new()));
         }
         let mut keys = BTreeSet::from_iter(rows.iter().map(|row| &row.key[table.rows.len()..]));
-        let entry_keys = Vec::from_iter(keys.iter().map(|key| format!("{}{key}", table.seen)));
+        let entry_keys = Vec::from_iter(keys.iter().map(|key| table.seen_key(key)));
         let entries: Vec<Record<IgnoredAny>> = table.ctx.records().get_many(entry_keys).await?;
         for entry in &entries {
             keys.remove(&entry.key[table.seen.len()..]);
@@ -306,8 +409,9 @@ impl<C: Serialize> Position<C> {
         &mut self,
         ctx: &Context,
         prefix: &str,
+        limit: usize,
     ) -> Result<Vec<Record<T>>, Failure> {
-        let list = ctx.records().list::<T>(prefix).after(self.after.take()).limit(BATCH_KEYS_MAX as u32);
+        let list = ctx.records().list::<T>(prefix).after(self.after.take()).limit(limit as u32);
         let RecordPage { records, next } = list.await?;
         self.after = next;
         Ok(records)
@@ -315,6 +419,11 @@ impl<C: Serialize> Position<C> {
 }
 
 impl Pass {
+    /// Returns whether it has as many records as the provider's total. Only then is it evidence that a row is gone.
+    fn is_whole(&self) -> bool {
+        self.listed >= self.total.unwrap_or(0)
+    }
+
     /// Notes the step from one cursor to the next, as JSON, and fails if the listing would never end.
     fn turn_page(&mut self, cursor: &str, next: &str, page_keys: &BTreeSet<String>) -> Result<(), Failure> {
         let landmark = Some(fingerprint(&next));

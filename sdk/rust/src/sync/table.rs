@@ -10,19 +10,19 @@
 //! - `sync:NAME/past/KEY` has those of a deletion that rounds no longer revisit. It stays, because a webhook can be
 //!   arbitrarily late. It counts only for webhooks, and only while the key has no other entry.
 //!
-//! A round finds the keys that the provider has dropped by mark and sweep. The host notes every write of a record, even
-//! one of identical bytes. After its first listing, the round has the host delete the `seen` entries that nobody has
-//! written since the round began. A row that is left without a `seen` entry is *missing*. If another listing does not
-//! bring it back, the round records its deletion.
+//! Every change also writes the sync's *revision*, a record whose version shows in one read whether any key has changed.
+//! It is `sync:NAME/seen/`, the entry of the empty key, which no row can have. An SDK that does not keep it up to date
+//! therefore sweeps it away in its first round, and nothing relies on it afterwards.
 //!
 //! The host recognizes a sync's statements by the steps on entries around them (`host/wasm/src/syncs.rs`).
 //!
-//! `sync.rs` calls this for webhooks, and `round.rs` for rounds.
+//! `sync.rs` calls this for webhooks, and `listing.rs` for the pages of a round.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -35,6 +35,8 @@ use crate::{Context, Failure, Record, StepErrorKind, WriteRecords, log};
 /// A change writes three records, and the host accepts at most 1,000 in one atomic write.
 pub(super) const BATCH_KEYS_MAX: usize = 250;
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The keys of a batch must fit in one record, even if JSON takes six bytes for each of theirs.
+const BATCH_KEY_BYTES_MAX: usize = 40_000;
 /// The host's limits for a record.
 const KEY_BYTES_MAX: usize = 512;
 const VALUE_BYTES_MAX: usize = 256 << 10;
@@ -74,6 +76,11 @@ impl Entry {
     pub(super) fn deleted_at(at: i64) -> Self {
         Self { at, ..Self::default() }
     }
+
+    /// Returns `false` for the entry of a key that has only been listed with unusable rows.
+    pub(super) fn has_row(&self) -> bool {
+        self.digest.is_some()
+    }
 }
 
 /// A round finds a key `Listed` or `Missing`. The other two come from webhooks.
@@ -98,6 +105,7 @@ pub(super) struct Change<T> {
 pub(super) struct Row<T> {
     value: T,
     digest: String,
+    /// The size of its JSON, or 0 if it has been read back from its record.
     bytes: usize,
 }
 
@@ -105,6 +113,61 @@ pub(super) struct Row<T> {
 pub(super) struct Target<T> {
     pub(super) key: String,
     pub(super) row: Option<Row<T>>,
+}
+
+/// Changes of distinct keys that fit in one write of records.
+pub(super) struct Batch<T> {
+    pub(super) changes: Vec<Change<T>>,
+    row_bytes: usize,
+    key_bytes: usize,
+}
+
+impl<T> Default for Batch<T> {
+    fn default() -> Self {
+        Self { changes: Vec::new(), row_bytes: 0, key_bytes: 0 }
+    }
+}
+
+impl<T> Batch<T> {
+    fn of(change: Change<T>) -> Self {
+        let row_bytes = change.row.as_ref().map_or(0, |row| row.bytes);
+        Self { row_bytes, key_bytes: change.key.len(), changes: vec![change] }
+    }
+
+    pub(super) fn has_room(&self, other: &Self) -> bool {
+        self.changes.len() + other.changes.len() <= BATCH_KEYS_MAX
+            && self.row_bytes + other.row_bytes <= BATCH_BYTES_MAX
+            && self.key_bytes + other.key_bytes <= BATCH_KEY_BYTES_MAX
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.changes.extend(other.changes);
+        self.row_bytes += other.row_bytes;
+        self.key_bytes += other.key_bytes;
+    }
+}
+
+/// What a write of changes is conditional on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Guard {
+    /// The entries of each key.
+    Entries,
+    /// The revision of the whole sync.
+    Revision,
+}
+
+/// Records of any kind that one step has read, by key.
+pub(super) struct Found(BTreeMap<String, Record<Box<RawValue>>>);
+
+impl Found {
+    /// Returns 0 if the record does not exist, which is also what that means in the condition of a write.
+    pub(super) fn version(&self, key: &str) -> u64 {
+        self.0.get(key).map_or(0, |record| record.version)
+    }
+
+    pub(super) fn value<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Failure> {
+        self.0.get(key).map(|record| read_json("a record of the sync", record.value.get().as_bytes())).transpose()
+    }
 }
 
 /// Applies changes for one run, and collects the records that it has had to skip.
@@ -116,6 +179,9 @@ pub(super) struct Table<'a, S> {
     pub(super) seen: String,
     pub(super) gone: String,
     past: String,
+    /// The key of the seal and the prefix of the summaries, which `listing.rs` explains.
+    pub(super) seal: String,
+    pub(super) summaries: String,
     pub(super) skipped: Vec<SkippedRecord>,
 }
 
@@ -126,10 +192,9 @@ impl<'a, S: PagedSync> Table<'a, S> {
         if !is_plain || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             return Err(Failure::reject("the name of a sync must have 1 to 64 letters, digits, `_` and `-`"));
         }
-        let seen = format!("sync:{name}/seen/");
-        let gone = format!("sync:{name}/gone/");
-        let past = format!("sync:{name}/past/");
-        Ok(Self { ctx, definition, rows: format!("{name}/"), seen, gone, past, skipped: Vec::new() })
+        let [seen, gone, past, seal, summaries] =
+            ["seen/", "gone/", "past/", "seal", "page/"].map(|kind| format!("sync:{name}/{kind}"));
+        Ok(Self { ctx, definition, rows: format!("{name}/"), seen, gone, past, seal, summaries, skipped: Vec::new() })
     }
 
     /// Returns the key, or reports why it is unusable.
@@ -158,25 +223,14 @@ impl<'a, S: PagedSync> Table<'a, S> {
         }
     }
 
-    /// Applies those of the changes that are not out of date, and returns how many the table has accepted.
-    pub(super) async fn apply(&mut self, changes: Vec<Change<S::Row>>) -> Result<usize, Failure> {
-        let mut count = 0;
-        for batch in into_batches(changes) {
-            let winners = self.record(batch).await?;
-            count += self.write(winners).await?.len();
-        }
-        Ok(count)
-    }
-
     /// Stores those of the changes that are not out of date in the records, and returns them.
     pub(super) async fn record(&self, changes: Vec<Change<S::Row>>) -> Result<Vec<Target<S::Row>>, Failure> {
         let mut targets = Vec::new();
         // A stack of the batches that are left, each with the number of its next attempt.
         let mut pending = vec![(changes, 1)];
         while let Some((mut changes, attempt)) = pending.pop() {
-            if let Some(winners) = self.try_record(&changes).await? {
-                let won = changes.into_iter().filter(|change| winners.contains(&change.key));
-                targets.extend(won.map(|change| Target { key: change.key, row: change.row }));
+            if let Some(won) = self.try_record(&changes).await? {
+                targets.extend(into_targets(changes, &won));
             } else if changes.len() > 1 {
                 // Split the batch, so that a key that changes all the time does not hold up the others.
                 let second = changes.split_off(changes.len() / 2);
@@ -192,59 +246,90 @@ impl<'a, S: PagedSync> Table<'a, S> {
         Ok(targets)
     }
 
-    /// Returns the keys whose changes are stored, or `None` if another run has changed one of the entries meanwhile.
-    async fn try_record(&self, changes: &[Change<S::Row>]) -> Result<Option<BTreeSet<String>>, Failure> {
+    /// Returns which changes are stored, or `None` if another run has changed one of the entries meanwhile.
+    async fn try_record(&self, changes: &[Change<S::Row>]) -> Result<Option<Vec<bool>>, Failure> {
         let of_webhooks = changes.iter().filter(|change| matches!(change.kind, Kind::Edited | Kind::Deleted));
         let past_keys = Vec::from_iter(of_webhooks.map(|change| self.past_key(&change.key)));
-        let entries = self.read_entries(changes.iter().map(|change| change.key.as_str()), past_keys).await?;
+        let found = self.read_entries(changes.iter().map(|change| change.key.as_str()), past_keys).await?;
+        let (won, mut writes) = self.decide(changes, &found, Guard::Entries)?;
+        if !writes.is_empty() {
+            writes.push(self.revise());
+        }
+        Ok(self.try_write(writes).await?.and(Some(won)))
+    }
+
+    /// Returns for each change whether it is newer than its entries, and the writes that store those that are.
+    pub(super) fn decide(
+        &self,
+        changes: &[Change<S::Row>],
+        found: &Found,
+        guard: Guard,
+    ) -> Result<(Vec<bool>, Vec<WriteRecords<'a>>), Failure> {
         let records = self.ctx.records();
-        let mut winners = BTreeSet::new();
+        let mut won = Vec::new();
         let mut writes = Vec::new();
         for change in changes {
             let [row_key, seen_key, gone_key] = self.record_keys(&change.key);
-            // As the condition of a write, version 0 means that the record must not exist.
-            let seen_version = entries.get(&seen_key).map_or(0, |it| it.version);
-            let gone_version = entries.get(&gone_key).map_or(0, |it| it.version);
-            let seen = entries.get(&seen_key).map(|it| &it.value);
-            let past = entries.get(&self.past_key(&change.key)).filter(|_| seen.is_none());
-            let gone = entries.get(&gone_key).or(past).map(|it| &it.value);
-            if !change.wins(seen, gone) {
-                if change.kind == Kind::Listed && gone.is_none() {
-                    // The change has lost, but the provider still has the key. Rewriting the entry unchanged saves it
-                    // from the round's sweep, after which the key would count as missing.
-                    writes.push(records.put(seen_key, &seen.cloned().unwrap_or_default()).if_version(seen_version));
-                    writes.push(records.delete(gone_key).if_version(0));
-                }
-                continue;
+            let [seen_version, gone_version] = [&seen_key, &gone_key].map(|key| found.version(key));
+            let seen: Option<Entry> = found.value(&seen_key)?;
+            let mut gone: Option<Entry> = found.value(&gone_key)?;
+            if seen.is_none() && gone.is_none() {
+                gone = found.value(&self.past_key(&change.key))?;
             }
-            winners.insert(change.key.clone());
-            let entry = change.entry(seen, gone);
-            let (row, seen, gone) = match &change.row {
+            let wins = change.wins(seen.as_ref(), gone.as_ref());
+            won.push(wins);
+            let is_listed = change.kind == Kind::Listed;
+            let entry = match &change.row {
+                // The provider still has the key. Without an entry, the round would take its row for missing.
+                _ if !wins && is_listed && seen.is_none() && gone.is_none() => Entry::default(),
+                _ if !wins => continue,
+                Some(_) if is_listed && gone.is_none() && seen.is_some_and(|seen| change.equals(&seen)) => continue,
                 Some(row) => {
-                    (records.put(row_key, &row.value), records.put(seen_key, &entry), records.delete(gone_key))
+                    writes.push(records.put(row_key, &row.value));
+                    Entry { version: change.version, at: change.at, digest: Some(row.digest.clone()), done: false }
                 }
-                None => (records.delete(row_key), records.delete(seen_key), records.put(gone_key, &entry)),
+                None => {
+                    writes.extend([
+                        records.delete(row_key),
+                        records.delete(seen_key).if_version(seen_version),
+                        records.put(gone_key, &change.deletion(gone.as_ref())).if_version(gone_version),
+                    ]);
+                    continue;
+                }
             };
-            writes.extend([row, seen.if_version(seen_version), gone.if_version(gone_version)]);
+            writes.push(records.put(seen_key, &entry).if_version(seen_version));
+            if gone_version != 0 || guard == Guard::Entries {
+                writes.push(records.delete(gone_key).if_version(gone_version));
+            }
         }
-        Ok(self.try_write(writes).await?.then_some(winners))
+        Ok((won, writes))
     }
 
-    /// Writes records, and returns `false` if one of them has another version than required.
-    pub(super) async fn try_write(&self, writes: Vec<WriteRecords<'a>>) -> Result<bool, Failure> {
+    /// Returns the write of the revision.
+    pub(super) fn revise(&self) -> WriteRecords<'a> {
+        self.ctx.records().put(self.revision_key(), &Entry::default())
+    }
+
+    /// Writes records and returns their version, or `None` if one of them has another version than required.
+    pub(super) async fn try_write(&self, writes: Vec<WriteRecords<'a>>) -> Result<Option<u64>, Failure> {
         if writes.is_empty() {
-            return Ok(true);
+            return Ok(Some(0));
         }
         match self.ctx.records().write(writes).await {
-            Ok(_) => Ok(true),
-            Err(failure) if failure.is_conflict() => Ok(false),
+            Ok(version) => Ok(Some(version)),
+            Err(failure) if failure.is_conflict() => Ok(None),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Saves and deletes rows until they agree with the records, and returns the keys that the table has accepted.
-    pub(super) async fn write(&mut self, mut targets: Vec<Target<S::Row>>) -> Result<BTreeSet<String>, Failure> {
-        let mut accepted = BTreeSet::from_iter(targets.iter().map(|target| target.key.clone()));
+    /// Saves and deletes rows until they agree with the records, and returns the keys that the table has refused.
+    ///
+    /// `revision` is a version of the revision at which the targets were current. While it stays, no entry is read.
+    pub(super) async fn write(
+        &mut self,
+        mut targets: Vec<Target<S::Row>>,
+        revision: Option<u64>,
+    ) -> Result<BTreeSet<String>, Failure> {
         let mut refusals = BTreeMap::new();
         for _ in 0..ATTEMPTS_MAX {
             if targets.is_empty() {
@@ -257,16 +342,22 @@ impl<'a, S: PagedSync> Table<'a, S> {
             self.send(&deletions, &mut refusals).await?;
             self.send(&saves, &mut refusals).await?;
             // Another run may have recorded a change and written its row meanwhile, which this one has just overwritten.
-            targets = self.find_overtaken(&targets).await?;
+            targets = if self.is_at(revision).await? { Vec::new() } else { self.find_overtaken(&targets).await? };
         }
         for target in targets {
             refusals.insert(target.key, "it changes faster than it can be saved".to_owned());
         }
-        for (key, reason) in refusals {
-            accepted.remove(&key);
-            self.skip(Some(&key), &reason);
+        for (key, reason) in &refusals {
+            self.skip(Some(key), reason);
         }
-        Ok(accepted)
+        Ok(refusals.into_keys().collect())
+    }
+
+    /// Returns whether the revision exists, and has this version.
+    async fn is_at(&self, revision: Option<u64>) -> Result<bool, Failure> {
+        let Some(version @ 1..) = revision else { return Ok(false) };
+        let stored = self.ctx.records().get::<IgnoredAny>(self.revision_key()).await?;
+        Ok(stored.is_some_and(|stored| stored.version == version))
     }
 
     /// Sends either saves or deletions. A refused call has changed nothing, so its halves are tried on their own.
@@ -301,11 +392,11 @@ impl<'a, S: PagedSync> Table<'a, S> {
         let mut targets = Vec::new();
         for Target { key, row } in written {
             let [_, seen_key, gone_key] = self.record_keys(key);
-            let may_differ = match entries.get(&seen_key).map(|seen| seen.value.digest.as_ref()) {
-                Some(digest) => digest.is_some() && digest != row.as_ref().map(|row| &row.digest),
+            let may_differ = match entries.value::<Entry>(&seen_key)? {
+                Some(seen) => seen.has_row() && seen.digest.as_ref() != row.as_ref().map(|row| &row.digest),
                 None => row.is_some(),
             };
-            if entries.contains_key(&gone_key) {
+            if entries.version(&gone_key) != 0 {
                 if row.is_some() {
                     targets.push(Target { key: key.clone(), row: None });
                 }
@@ -319,31 +410,41 @@ impl<'a, S: PagedSync> Table<'a, S> {
 
     async fn read_target(&self, key: &str) -> Result<Option<Target<S::Row>>, Failure> {
         let [row_key, seen_key, _] = self.record_keys(key);
-        let found: Vec<Record<Box<RawValue>>> = self.ctx.records().get_many(self.record_keys(key)).await?;
-        let found = BTreeMap::from_iter(found.into_iter().map(|record| (record.key, record.value)));
-        let (Some(json), Some(entry)) = (found.get(&row_key), found.get(&seen_key)) else {
+        let found = self.get(self.record_keys(key).into()).await?;
+        let (Some(value), Some(entry)) = (found.value(&row_key)?, found.value::<Entry>(&seen_key)?) else {
             // Without any record, the key has been cleared. A row without an entry has only been missed by a round.
-            return Ok((!found.contains_key(&row_key)).then(|| Target { key: key.to_owned(), row: None }));
+            return Ok((found.version(&row_key) == 0).then(|| Target { key: key.to_owned(), row: None }));
         };
-        let entry: Entry = read_json("the entry", entry.get().as_bytes())?;
-        let value = read_json("the row", json.get().as_bytes())?;
-        let row = Row { value, digest: entry.digest.unwrap_or_default(), bytes: json.get().len() };
+        let row = Row { value, digest: entry.digest.unwrap_or_default(), bytes: 0 };
         Ok(Some(Target { key: key.to_owned(), row: Some(row) }))
     }
 
-    /// Reads the `seen` and `gone` entries of `keys`, and the records `others`.
-    async fn read_entries(
+    /// Reads the records `others`, and the `seen` and `gone` entries of `keys`.
+    pub(super) async fn read_entries(
         &self,
         keys: impl Iterator<Item = &str>,
-        others: Vec<String>,
-    ) -> Result<BTreeMap<String, Record<Entry>>, Failure> {
-        let entry_keys = keys.flat_map(|key| [format!("{}{key}", self.seen), format!("{}{key}", self.gone)]);
-        let keys = Vec::from_iter(entry_keys.chain(others));
-        if keys.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        let found: Vec<Record<Entry>> = self.ctx.records().get_many(keys).await?;
-        Ok(found.into_iter().map(|record| (record.key.clone(), record)).collect())
+        mut others: Vec<String>,
+    ) -> Result<Found, Failure> {
+        others.extend(keys.flat_map(|key| [self.seen_key(key), format!("{}{key}", self.gone)]));
+        self.get(others).await
+    }
+
+    pub(super) async fn get(&self, keys: Vec<String>) -> Result<Found, Failure> {
+        let found = if keys.is_empty() { Vec::new() } else { self.ctx.records().get_many(keys).await? };
+        Ok(Found(found.into_iter().map(|record| (record.key.clone(), record)).collect()))
+    }
+
+    pub(super) fn revision_key(&self) -> &str {
+        &self.seen
+    }
+
+    /// The number is padded, so that the keys are in order.
+    pub(super) fn summary_key(&self, number: u64) -> String {
+        format!("{}{number:09}", self.summaries)
+    }
+
+    pub(super) fn seen_key(&self, key: &str) -> String {
+        format!("{}{key}", self.seen)
     }
 
     pub(super) fn past_key(&self, key: &str) -> String {
@@ -388,30 +489,29 @@ impl<T> Change<T> {
         }
     }
 
-    /// Returns the entry that replaces these.
-    fn entry(&self, seen: Option<&Entry>, gone: Option<&Entry>) -> Entry {
-        let digest = self.row.as_ref().map(|row| row.digest.clone());
-        let mut entry = Entry { version: self.version, at: self.at, digest, done: false };
-        if self.row.is_none()
-            && let Some(gone) = gone
-        {
-            // A repeated deletion must not weaken the first. One without a version blocks every later webhook, so it
-            // stays without one.
-            entry.version = gone.version.and(self.version);
-            entry.at = entry.at.max(gone.at);
-        }
-        if self.kind == Kind::Listed
-            && let Some(seen) = seen
-            && seen.digest == entry.digest
-            && seen.version == entry.version
-        {
-            // Keep the old time, so that the entry's bytes stay the same. The records' *change feed* is the API through
-            // which an application follows changes to them. It omits identical writes, and would otherwise get every
-            // key in every round.
-            entry.at = seen.at;
-        }
-        entry
+    pub(super) fn digest(&self) -> Option<&str> {
+        self.row.as_ref().map(|row| row.digest.as_str())
     }
+
+    /// Returns whether `seen` has this version and row.
+    fn equals(&self, seen: &Entry) -> bool {
+        seen.version == self.version && seen.digest.as_deref() == self.digest()
+    }
+
+    /// Returns the entry of this deletion, which must not weaken an `earlier` one. A deletion without a version blocks
+    /// every later webhook, so it stays without one.
+    fn deletion(&self, earlier: Option<&Entry>) -> Entry {
+        match earlier {
+            Some(gone) => Entry { version: gone.version.and(self.version), ..Entry::deleted_at(self.at.max(gone.at)) },
+            None => Entry { version: self.version, ..Entry::deleted_at(self.at) },
+        }
+    }
+}
+
+/// Returns the targets of the changes that have `won`.
+pub(super) fn into_targets<T>(changes: Vec<Change<T>>, won: &[bool]) -> Vec<Target<T>> {
+    let winners = changes.into_iter().zip(won).filter(|(_, has_won)| **has_won);
+    winners.map(|(Change { key, row, .. }, _)| Target { key, row }).collect()
 }
 
 /// An unknown version is neither older nor newer than any other.
@@ -454,11 +554,15 @@ fn count_levels(json: &str) -> usize {
     deepest
 }
 
-/// The hash may change with the compiler. That costs one change of each entry, and nothing else.
-pub(super) fn fingerprint(value: &impl Hash) -> String {
+/// The hash may change with the compiler. The next round then writes every record once.
+pub(super) fn hash(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
+    hasher.finish()
+}
+
+pub(super) fn fingerprint(value: &impl Hash) -> String {
+    format!("{:016x}", hash(value))
 }
 
 /// Keeps the newest change of each key, and groups those into batches that fit in one write of records. They stay in
@@ -466,7 +570,7 @@ pub(super) fn fingerprint(value: &impl Hash) -> String {
 ///
 /// Only a page of a round can have a key twice, since a webhook brings a single change. A change without a row is then
 /// never a deletion, but a listed record whose row is unusable, so any usable copy is preferred whatever its version.
-fn into_batches<T>(changes: Vec<Change<T>>) -> Vec<Vec<Change<T>>> {
+pub(super) fn into_batches<T>(changes: Vec<Change<T>>) -> Vec<Batch<T>> {
     let mut newest: Vec<Change<T>> = Vec::new();
     let mut indexes: BTreeMap<String, usize> = BTreeMap::new();
     for change in changes {
@@ -479,17 +583,11 @@ fn into_batches<T>(changes: Vec<Change<T>>) -> Vec<Vec<Change<T>>> {
             *other = change;
         }
     }
-    let mut batches: Vec<Vec<Change<T>>> = Vec::new();
-    let mut total = 0;
-    for change in newest {
-        let bytes = change.row.as_ref().map_or(0, |row| row.bytes);
-        total += bytes;
+    let mut batches: Vec<Batch<T>> = Vec::new();
+    for single in newest.into_iter().map(Batch::of) {
         match batches.last_mut() {
-            Some(last) if last.len() < BATCH_KEYS_MAX && total <= BATCH_BYTES_MAX => last.push(change),
-            _ => {
-                batches.push(vec![change]);
-                total = bytes;
-            }
+            Some(last) if last.has_room(&single) => last.append(single),
+            _ => batches.push(single),
         }
     }
     batches

@@ -1,7 +1,7 @@
 // What depends on time or on JavaScript's values. tests/e2e/packs/examples/paged_sync.rs has the rest, for both SDKs.
 import assert from "node:assert/strict";
 
-import { days, hours, sync } from "forebay-sdk";
+import { Failure, days, hours, sync } from "forebay-sdk";
 
 import { TestHost, event, test } from "../harness.js";
 
@@ -308,4 +308,86 @@ test("a round continues from the records and the position of an earlier release"
   const sync = { round: 1, at: 4e12, phase: "list", pass, passes: 1, report };
   assert.deepEqual(await run({ list, sync }), { ...report, saved: 20 });
   assert.deepEqual([host.records.get("item/0"), host.records.has("item/deleted")], [{ name: "first" }, false]);
+});
+
+/** Returns the numbers of rows in the statements of a round, and how many executions have listed its pages. */
+async function observeSaves({ host, run }, list, input = {}) {
+  const first = host.runs.length;
+  const report = await run({ list, ...input });
+  const logs = host.runs.slice(first).map(({ log }) => log.map(({ message }) => message));
+  const saves = logs.flat().filter((message) => /^\d+$/.test(message)).map(Number);
+  return { report, saves, executions: logs.filter((log) => log.includes("page")).length };
+}
+
+/** Creates a sync of pages of ten, which logs each page and statement. `onPage` gets the index of a page's first row. */
+function createLoggingHost(onPage = () => {}) {
+  return createHost({
+    async page(ctx, start = 0) {
+      console.log("page");
+      await onPage(ctx, start);
+      return pageOfTen(ctx, start);
+    },
+    save: (_, rows) => console.log(`${rows.length}`),
+  });
+}
+
+test("after ten pages, pages share an execution and a statement", async () => {
+  const setup = createLoggingHost();
+  const list = numbered(350);
+  for (let round = 0; round < 2; round++) {
+    const { report, saves, executions } = await observeSaves(setup, list);
+    assert.deepEqual([report.saved, saves, executions], [350, [...Array(10).fill(10), 200, 50], 12]);
+  }
+});
+
+test("an execution ends early if it is slow, has received much, has output or has skipped a record", async () => {
+  const body = { json: "x".repeat(600_000) };
+  for (const [onPage, list, expected] of [
+    [(ctx) => ctx.sleep(3_000), numbered(160), 13],
+    [(ctx, start) => start >= 100 && ctx.destination("crm").get("/large"), numbered(140), 12],
+    [(ctx) => ctx.note("output"), numbered(130), 13],
+    [() => {}, numbered(130).with(105, {}), 12],
+  ]) {
+    const setup = createLoggingHost(onPage);
+    for (let page = 0; page < 4; page++) setup.host.respond("crm", 200, body);
+    assert.equal((await observeSaves(setup, list)).executions, expected);
+  }
+});
+
+test("a round without news writes nothing, however its pages are bundled", async () => {
+  const page = async (ctx, start) => (await ctx.sleep(ctx.event.json().logsCalls ? 2_000 : 1), pageOfTen(ctx, start));
+  const setup = createHost({ page });
+  const list = numbered(200);
+  await setup.run({ list });
+  assert.deepEqual((await observe(setup, list)).written, []);
+  list[155] = { id: 155, version: 2, name: "edited" };
+  const { written } = await observe(setup, list);
+  assert.deepEqual(written.filter((key) => /^item\/|\/(seen|page)\/./.test(key)), [
+    "item/155",
+    "sync:item/seen/155",
+    "sync:item/page/000000015",
+  ]);
+});
+
+test("a key on two pages is in no statement twice, and keeps its highest version", async () => {
+  const setup = createLoggingHost();
+  const list = numbered(140).with(105, { id: 105, version: 2, name: "new" });
+  list[125] = { id: 105, version: 1, name: "old" };
+  const { saves } = await observeSaves(setup, list);
+  assert.deepEqual([saves.slice(10), setup.host.records.get("item/105")], [[20, 19], { name: "new" }]);
+});
+
+test("the pages before one that fails are saved, and one that asks for a retry gets it", async () => {
+  const { host, run } = createLoggingHost(async (ctx, start) => {
+    if (start !== 120) return;
+    const response = await ctx.destination("crm").get("/page");
+    if (response.json().isBusy) throw Failure.retryRequest("busy");
+  });
+  const list = numbered(140);
+  host.respond("crm", 404);
+  await assert.rejects(run({ list }), /404/);
+  assert.deepEqual([host.records.has("item/119"), host.records.has("item/120")], [true, false]);
+  host.respond("crm", 200, { json: { isBusy: true } }).respond("crm", 200, { json: {} });
+  const retried = await host.flow(event({ json: { list } }, { sourceKey: "another" }));
+  assert.equal(retried.result.saved, 140);
 });

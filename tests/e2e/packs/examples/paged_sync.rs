@@ -3,6 +3,7 @@
 
 mod disconnect;
 mod provider;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -332,11 +333,11 @@ async fn untidy_pages_delete_nothing_that_exists(setup: &Setup) -> anyhow::Resul
 }
 
 /// After rounds, webhooks and kills against a restless provider, one quiet round makes the table equal to it.
-async fn converges(pack: &str, rounds: usize) -> anyhow::Result<()> {
+async fn converges(pack: &str, rounds: usize, page_size: usize) -> anyhow::Result<()> {
     let seed = seed();
     println!("FOREBAY_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut setup = Setup::start(pack, Provider::new(30, 12)).await?;
+    let mut setup = Setup::start(pack, Provider::new(30, page_size)).await?;
     setup.provider.lock().storm = Some(StdRng::from_rng(&mut rng));
     for round in 0_usize..rounds {
         let id = setup.begin_round().await?;
@@ -489,17 +490,20 @@ async fn rounds_never_fill_the_quota() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs postgres"]
 async fn one_quiet_round_converges() -> anyhow::Result<()> {
-    converges(RUST, 2).await
+    converges(RUST, 2, 12).await
 }
 
 mod extended {
     use super::*;
 
+    /// Numbers of rounds, and sizes of pages. The last has so many pages that they share executions.
+    const STORMS: [(usize, usize); 3] = [(1, 12), (5, 12), (2, 2)];
+
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node postgres"]
     async fn one_quiet_round_converges_in_typescript() -> anyhow::Result<()> {
-        for rounds in [1, 5] {
-            converges(TYPESCRIPT, rounds).await?;
+        for (rounds, page_size) in STORMS {
+            converges(TYPESCRIPT, rounds, page_size).await?;
         }
         Ok(())
     }
@@ -507,8 +511,8 @@ mod extended {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs postgres"]
     async fn one_quiet_round_converges_in_rust() -> anyhow::Result<()> {
-        for rounds in [1, 5] {
-            converges(RUST, rounds).await?;
+        for (rounds, page_size) in STORMS {
+            converges(RUST, rounds, page_size).await?;
         }
         Ok(())
     }
