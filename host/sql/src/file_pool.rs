@@ -7,7 +7,7 @@
 //! Each connection runs on a thread of sqlx's. `env::threaded` marks the futures that wait for such a thread, so that
 //! the simulation can block on them. In production it does nothing.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use forebay_platform::env;
@@ -19,7 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::connection::Connection;
 use crate::error::SqlError;
 use crate::file_identity::FileIdentity;
-use crate::schema;
+use crate::schema::{self, FileConnection, Switch};
 
 pub(crate) struct FilePool {
     pub(crate) path: PathBuf,
@@ -48,7 +48,7 @@ impl FilePool {
         let idle = self.idle.lock().as_mut().ok_or(SqlError::closed())?.pop();
         let connection = match idle {
             Some(connection) => connection,
-            None => env::threaded(Box::pin(schema::read_options(&self.path).connect())).await?,
+            None => env::threaded(Box::pin(connect(&self.path))).await?,
         };
         Ok(PooledFile { checked_out: Some((connection, permit)), is_busy: false, pool: self })
     }
@@ -67,6 +67,12 @@ impl FilePool {
             idle.push(connection);
         }
     }
+}
+
+async fn connect(path: &Path) -> Result<SqliteConnection, SqlError> {
+    let mut connection = FileConnection(schema::read_options(path).connect().await?);
+    connection.enable(Switch::StableQueryPlans).await?;
+    Ok(connection.0)
 }
 
 impl PooledFile {
@@ -92,5 +98,33 @@ impl Drop for PooledFile {
             }
             drop(permit);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ptr::null_mut;
+
+    use libsqlite3_sys as ffi;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn read_with_a_bound_limit_is_planned_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("test.sqlite");
+        let mut writer = schema::writer_options(&path).create_if_missing(true).connect().await.unwrap();
+        sqlx::raw_sql("CREATE TABLE t (id INTEGER PRIMARY KEY)").execute(&mut writer).await.unwrap();
+        let mut reader = connect(&path).await.unwrap();
+        for limit in 1..=3 {
+            sqlx::query("SELECT id FROM t LIMIT ?").bind(limit).fetch_all(&mut reader).await.unwrap();
+        }
+        let mut handle = reader.lock_handle().await.unwrap();
+        // SAFETY: the handle is open and locked. SQLite lists the newest statement first, which sqlx keeps in its cache.
+        #[expect(unsafe_code, reason = "sqlx does not expose the counters of a statement")]
+        let counts = [ffi::SQLITE_STMTSTATUS_RUN, ffi::SQLITE_STMTSTATUS_REPREPARE].map(|counter| unsafe {
+            ffi::sqlite3_stmt_status(ffi::sqlite3_next_stmt(handle.as_raw_handle().as_ptr(), null_mut()), counter, 0)
+        });
+        assert_eq!(counts, [3, 0]);
     }
 }

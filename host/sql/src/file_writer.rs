@@ -40,7 +40,6 @@ impl FileWriter {
     ///
     /// Fails if SQLite rejects a setting or cannot open the WAL.
     pub async fn new(mut owner: FileConnection) -> Result<Self, SqlError> {
-        // Otherwise SQLite plans a statement again whenever a bound value might select a partial index.
         env::threaded(owner.enable(Switch::StableQueryPlans)).await?;
         // The last statement opens the WAL.
         let settings = "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0;

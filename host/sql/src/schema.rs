@@ -149,6 +149,8 @@ pub(crate) async fn migrate(data: &Path) -> Result<MigrationReport, SqlError> {
 #[derive(Debug, Clone, Copy)]
 #[repr(i32)]
 pub(crate) enum Switch {
+    /// Without this, SQLite plans a statement again for each execution if a bound value is its `LIMIT`, or might select
+    /// a partial index.
     StableQueryPlans = ffi::SQLITE_DBCONFIG_ENABLE_QPSG,
     NoCheckpointOnClose = ffi::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
 }
