@@ -135,7 +135,10 @@ mod tests {
             let setup = Setup { binary, pack_file: &pack, cache: shared_cache(), seed: 1, env: Env::system() };
             for case in CASES {
                 let mut host = Host::start(&setup, case.pack).await?;
-                host.measure(case.work, 2).await.context(case.name)?;
+                // Like the benchmark, this repeats the work on one host.
+                for size in [1, 2] {
+                    host.measure(case.work, size).await.context(case.name)?;
+                }
                 host.kill().await?;
             }
             Ok(())

@@ -260,8 +260,23 @@ async fn blobs(host: &mut Host, mib: u32) -> Result<()> {
 }
 
 async fn sql(host: &mut Host, count: u32) -> Result<()> {
-    let server = host.postgres.take().map_or_else(|| DatabaseServer::start(Product::Postgres), Ok)?;
-    let url = host.postgres.insert(server).create_database()?;
+    // All sizes share a database. In another one, the host would miss its write receipts, and hold the statements.
+    if host.postgres.is_none() {
+        host.postgres = Some(start_database(host).await?);
+    }
+    let url = host.postgres.as_ref().context("there is no database")?.1.clone();
+    database::execute(&url, "TRUNCATE contact")?;
+    host.end_preparation()?;
+    let body = format!(r#"{{"id":{{index}},"note":"{}"}}"#, host.inputs.text(100..1_000));
+    repeat(host, count, 1, json!({"call": {"to": "db", "method": "POST", "path": "/add", "body": body}})).await?;
+    ensure!(database::query(&url, "SELECT count(*) FROM contact")? == [count.to_string()]);
+    Ok(())
+}
+
+/// Starts a server for the destination `db`, and returns it with the URL of the database.
+async fn start_database(host: &Host) -> Result<(DatabaseServer, String)> {
+    let server = DatabaseServer::start(Product::Postgres)?;
+    let url = server.create_database()?;
     database::execute(&url, "CREATE TABLE contact (tenant text, id bigint, note text, PRIMARY KEY (tenant, id))")?;
     let (login, place) = url.trim_start_matches("postgres://").split_once('@').context("the URL has no login")?;
     let (username, password) = login.split_once(':').context("the URL has no password")?;
@@ -270,11 +285,7 @@ async fn sql(host: &mut Host, count: u32) -> Result<()> {
     let destination = format!("postgres://{place}?sslmode=disable");
     let destination = json!({"url": destination, "credential": "db", "trusted_packs": [host.pack]});
     host.call("PUT", "destinations/db", destination).await?;
-    host.end_preparation()?;
-    let body = format!(r#"{{"id":{{index}},"note":"{}"}}"#, host.inputs.text(100..1_000));
-    repeat(host, count, 1, json!({"call": {"to": "db", "method": "POST", "path": "/add", "body": body}})).await?;
-    ensure!(database::query(&url, "SELECT count(*) FROM contact")? == [count.to_string()]);
-    Ok(())
+    Ok((server, url))
 }
 
 async fn csv_import(host: &mut Host, rows: u32) -> Result<()> {

@@ -62,8 +62,8 @@ pub(super) struct Host {
     pub(super) api: Receiver,
     /// What the API serves at `/file`.
     pub(super) file: Arc<Mutex<Bytes>>,
-    /// The server of the destination `db`, if the case has started one.
-    pub(super) postgres: Option<DatabaseServer>,
+    /// The server of the destination `db` and the URL of its database, if the case has started one.
+    pub(super) postgres: Option<(DatabaseServer, String)>,
     /// `None` only during a restart.
     process: Option<HostProcess>,
     env: Env,
