@@ -13,6 +13,7 @@ mod blobs;
 mod clock;
 mod connections;
 mod console;
+mod direct_calls;
 #[cfg(target_os = "linux")]
 mod envelope;
 mod feed;

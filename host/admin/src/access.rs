@@ -55,6 +55,28 @@ impl AccessControl {
         }
     }
 
+    /// Authenticates a request, and moves its connection to the quota of its `class`. Returns `None` only for a public
+    /// request without a valid token.
+    pub(crate) async fn admit(
+        &self,
+        class: Class,
+        connection: &Arc<Connection>,
+        headers: &HeaderMap,
+    ) -> Result<Option<Caller>, ApiError> {
+        let is_public = class == Class::Public;
+        let quota = if class == Class::Send { &self.send_connections } else { &self.admin_connections };
+        let authenticated = match self.authenticate(headers).await {
+            Err(error) if bearer(headers).is_some() => Err(self.throttle.refuse(error, connection).await),
+            result => result,
+        };
+        match authenticated {
+            Ok(caller) if is_public || connection.transfer(quota, caller.tenant.as_ref()).is_ok() => Ok(Some(caller)),
+            Ok(_) => Err(denied(ApiError::Busy)),
+            Err(_) if is_public => Ok(None),
+            Err(error) => Err(denied(error)),
+        }
+    }
+
     async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
         let bearer = bearer(headers).unwrap_or_default();
         if bool::from(bearer.ct_eq(self.admin_token.expose())) {
@@ -118,20 +140,10 @@ pub(crate) async fn guard(
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let is_public = class == Class::Public;
-    let quota = if class == Class::Send { &access.send_connections } else { &access.admin_connections };
-    let authenticated = match access.authenticate(request.headers()).await {
-        Err(error) if bearer(request.headers()).is_some() => Err(access.throttle.refuse(error, &connection).await),
-        result => result,
-    };
-    let is_tenant = authenticated.as_ref().is_ok_and(|caller| caller.tenant.is_some());
-    match authenticated {
-        Ok(caller) if is_public || connection.transfer(quota, caller.tenant.as_ref()).is_ok() => {
-            request.extensions_mut().insert(caller);
-        }
-        Ok(_) => return Err(denied(ApiError::Busy)),
-        Err(_) if is_public => {}
-        Err(error) => return Err(denied(error)),
+    let caller = access.admit(class, &connection, request.headers()).await?;
+    let is_tenant = caller.as_ref().is_some_and(|caller| caller.tenant.is_some());
+    if let Some(caller) = caller {
+        request.extensions_mut().insert(caller);
     }
     let response = next.run(request).await;
     // An error of the store can name the database's address and user, which a tenant must not see.

@@ -217,7 +217,7 @@ pub(crate) fn parse_row_id(id: &str) -> Option<RowId> {
     }
 }
 
-fn log(entry: &AuditEntry) {
+pub(crate) fn log(entry: &AuditEntry) {
     let AuditEntry { id, actor, operation, path, status, .. } = entry;
     let tenant = entry.tenant.as_ref().map(TenantName::as_str);
     tracing::info!(%id, actor, operation, path, tenant, status, "audited request");

@@ -89,10 +89,11 @@ pub(crate) fn router(
     deps: &AdminDeps,
     access: &Arc<AccessControl>,
     options: &AdminOptions,
+    responses: ResponseBudget,
 ) -> Router<AdminDeps> {
     let store = RequestShares::new(&deps.store);
     let limits = Arc::new(Limits {
-        responses: ResponseBudget::new(options.response_bytes_max),
+        responses,
         threads: FairSemaphore::strict((env::cores() / 2).max(2)),
         waits: Arc::new(Waits::new(options.connections_max, store.clone())),
         store,

@@ -4,6 +4,7 @@
 //!  GET  /healthz, /readyz, /metrics    liveness, readiness, Prometheus metrics
 //!       /api/v1/…                      the API (see `handlers`)
 //!  GET  /api/v1/openapi.json           OpenAPI document
+//!       /direct/…                      direct calls of tenants' APIs (see `relay`)
 //!  GET  /console/                      web console
 //! ```
 //!
@@ -36,6 +37,7 @@ mod intake_routes;
 mod openapi;
 mod operation;
 mod redact;
+mod relay;
 mod responses;
 mod scope;
 mod tenant_rights;
@@ -74,6 +76,7 @@ pub struct AdminOptions {
 pub fn describe() {
     handlers::health::describe();
     handlers::send::describe();
+    relay::describe();
     responses::describe();
 }
 
@@ -85,7 +88,9 @@ pub fn openapi() -> serde_json::Value {
 /// Serves the admin API until `stop` is cancelled, then completes in-flight requests and returns.
 pub async fn serve(listener: Listener, options: AdminOptions, deps: AdminDeps, stop: CancellationToken) {
     let serve_options = serve_options(options.connections_max);
-    forebay_platform::listener::serve(listener, router(options, deps), serve_options, stop).await;
+    let audit = relay::AuditQueue::new(deps.store.clone());
+    let router = router(options, deps, listener.scheme(), Arc::clone(&audit));
+    audit.save_during(forebay_platform::listener::serve(listener, router, serve_options, stop)).await;
 }
 
 /// The listener's own limit covers anonymous connections, including those of health probes, and evicts the oldest to
@@ -107,17 +112,20 @@ pub fn descriptors(connections_max: usize) -> usize {
     forebay_platform::listener::descriptors(connections_max) + 2 * connections_max
 }
 
-fn router(options: AdminOptions, deps: AdminDeps) -> Router {
+fn router(options: AdminOptions, deps: AdminDeps, scheme: &'static str, audit: Arc<relay::AuditQueue>) -> Router {
     let console = console::router();
     let access = Arc::new(access::AccessControl::new(options.token.clone(), options.connections_max, deps.clone()));
     let guard = |class| middleware::from_fn_with_state((access.clone(), class), access::guard);
     let operations = handlers::operations();
-    endpoint::router(&operations, &deps, &access, &options)
+    let responses = responses::ResponseBudget::new(options.response_bytes_max);
+    let relay = relay::RelayEndpoint::new(&deps, &access, &options, responses.clone(), scheme, audit);
+    endpoint::router(&operations, &deps, &access, &options, responses)
         .merge(console.route_layer(guard(Class::Public)))
         .fallback(error::path_not_found.layer(guard(Class::Operator)))
         .method_not_allowed_fallback(error::method_not_allowed.layer(guard(Class::Operator)))
         .layer(Extension(Arc::new(checks::Checks::default())))
         .layer(Extension(operations))
+        .layer(middleware::from_fn_with_state(relay, relay::intercept))
         .layer(middleware::map_response(access::set_security_headers))
         .with_state(deps)
 }

@@ -31,6 +31,7 @@ pub(crate) fn describe() {
 }
 
 /// One budget that tenants share, and another for tokens of all tenants.
+#[derive(Clone)]
 pub(crate) struct ResponseBudget {
     tenants: Arc<Quota>,
     operators: Arc<Quota>,
@@ -61,6 +62,11 @@ impl ResponseBudget {
     pub(crate) fn new(bytes_max: usize) -> Self {
         let quota = |callers: &'static str| Quota::new(bytes_max, gauge!(UNSENT_BYTES, "callers" => callers));
         Self { tenants: quota("tenants"), operators: quota("operators"), cost_max: bytes_max / 2 }
+    }
+
+    /// Returns an empty permit in a tenant's share, for other bodies than responses, and the most that it may hold.
+    pub(crate) fn buffer(&self, tenant: &TenantName) -> (Permit, usize) {
+        (self.tenants.empty_permit(Some(tenant)), self.cost_max)
     }
 
     /// Checks that a request may start.

@@ -702,7 +702,7 @@ fn api_destinations_follow_file_rules() {
         "a.b": {"c": [[]]}, "retry_initial_ms": 18_446_744_073_709_551_615_u64,
     });
     expect![[r#"
-        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, connections, credential, deadline_ms, headers, http2, idempotency_header, idempotency_key_hours, idempotent, in_flight_initial, in_flight_messages, in_flight_mib, list_brackets, ordering, ordering_domains, pack_retries, partitions, permanent_statuses, preset, rate_limit, receipt_days, redirect_hosts, response_rules, retry_initial_ms, retry_max_ms, secret, subscribe, total_rate_limit, trusted_packs, uncertain, url, weight
+        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, connections, credential, deadline_ms, direct_calls, headers, http2, idempotency_header, idempotency_key_hours, idempotent, in_flight_initial, in_flight_messages, in_flight_mib, list_brackets, ordering, ordering_domains, pack_retries, partitions, permanent_statuses, preset, rate_limit, receipt_days, redirect_hosts, response_rules, retry_initial_ms, retry_max_ms, secret, subscribe, total_rate_limit, trusted_packs, uncertain, url, weight
         `destinations.crm.attempts_max` must be an integer from 1 to 1000000000
         `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
         `destinations.crm.ordering` must be one of none, exact, hashed

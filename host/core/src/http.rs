@@ -13,5 +13,5 @@ mod verdict;
 
 pub use self::delay::{parse_time, retry_after, server_time};
 pub use self::rule::{PREFIX_BYTES_MAX, ResponseMeaning, ResponseRule, RuleError};
-pub use self::scope::{Hop, REDIRECTS_MAX, RedirectError, Redirects, Scope, TargetError};
+pub use self::scope::{Hop, REDIRECTS_MAX, RedirectError, Redirects, Scope, TargetError, sibling_base};
 pub use self::verdict::Verdict;

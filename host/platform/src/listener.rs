@@ -8,7 +8,7 @@ mod socket;
 use metrics::{describe_counter, describe_gauge};
 
 pub use self::certificate::{Certificate, CertificateError};
-pub use self::connections::{Connection, UNAUTHENTICATED_REQUESTS_MAX};
+pub use self::connections::{Connection, Streaming, UNAUTHENTICATED_REQUESTS_MAX};
 pub use self::server::{ConnectionMetrics, HEAD_BYTES_MAX, HEADER_READ_TIMEOUT, ServeOptions, descriptors, serve};
 pub use self::socket::Listener;
 

@@ -43,6 +43,11 @@ pub(super) trait Adapter: Send + Sync {
         Ok(Access::default())
     }
 
+    /// Returns the adapter itself, if it is that of an HTTP destination.
+    fn as_http(&self) -> Option<&HttpDestination> {
+        None
+    }
+
     /// See [`Tenants::early_check`].
     fn early_check(&self, _message: &ClaimedMessage) -> Option<AccountCheck> {
         None
@@ -108,6 +113,10 @@ impl Adapter for HttpDestination {
         self.tenants.try_access(run, tenant, message.connection, &self.destination, Traffic::Messages)
     }
 
+    fn as_http(&self) -> Option<&HttpDestination> {
+        Some(self)
+    }
+
     fn early_check(&self, message: &ClaimedMessage) -> Option<AccountCheck> {
         self.tenants.early_check(&message.tenant, message.connection, &self.destination)
     }
@@ -124,7 +133,7 @@ impl Adapter for HttpDestination {
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
-        let Self { http, secrets, tenants, destination } = self;
+        let Self { http, tenants, destination, .. } = self;
         let tenant = &message.tenant;
         async move {
             let Some(payload) = payload else {
@@ -150,8 +159,7 @@ impl Adapter for HttpDestination {
                 }
                 report
             };
-            let receiver = if access.has_bound_url() { Receiver::Bound } else { Receiver::Configured };
-            let secrets = match signing_secrets(destination, tenant, receiver, secrets) {
+            let secrets = match self.secrets_for(tenant, access) {
                 Ok(secrets) => secrets,
                 // Never fall back to sending unsigned.
                 Err(error) => return marked(AttemptResult::Misconfigured(error.to_string()).into(), &[]),
@@ -213,6 +221,12 @@ impl Adapter for HttpDestination {
 }
 
 impl HttpDestination {
+    /// Returns the secrets that sign a request with this `access`.
+    pub(super) fn secrets_for(&self, tenant: &TenantName, access: &Access) -> Result<Arc<[Secret]>, SecretError> {
+        let receiver = if access.has_bound_url() { Receiver::Bound } else { Receiver::Configured };
+        signing_secrets(&self.destination, tenant, receiver, &self.secrets)
+    }
+
     fn receiver(&self, tenant: &TenantName) -> Receiver {
         match self.tenants.resources().binding(tenant, &self.destination.name) {
             Ok(Some(binding)) if binding.url.is_some() => Receiver::Bound,

@@ -31,6 +31,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use forebay_core::lanes::DeliveryError;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::timer_outcome;
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
@@ -213,7 +214,8 @@ impl Engine {
                     postponed.push(claim);
                 }
                 Err(Postponement { reason, retry_in, .. }) => {
-                    if let PostponementReason::Unusable(message) = reason {
+                    if reason.is_problem() {
+                        let message = reason.to_string();
                         let at = self.env.now();
                         claim.error = Some(Box::new(DeliveryError { at, status: None, message, is_refusal: false }));
                     }
@@ -446,7 +448,7 @@ impl Engine {
         let after = report.decide(RetryState { elapsed, ..retries }, &policy, finished_at);
         let backoff_until = lane_delay.map(|delay| finished_at + delay);
         if let Some(until) = backoff_until {
-            self.store_backoff(&claim.message, finished_at, until);
+            self.store_backoff(claim.message.endpoint(), finished_at, until);
         }
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load };
@@ -525,13 +527,9 @@ impl Engine {
     }
 
     /// Stores the pause that the destination of `message` has asked for, so that other shards observe it too.
-    fn store_backoff(&self, message: &ClaimedMessage, now: Timestamp, until: Timestamp) {
+    pub(super) fn store_backoff(&self, endpoint: EndpointName, now: Timestamp, until: Timestamp) {
         if now < until {
-            self.backoffs.add(Backoff {
-                endpoint: message.endpoint(),
-                started_at: now,
-                ends_at: until.min(now + Backoff::REQUESTED_MAX),
-            });
+            self.backoffs.add(Backoff { endpoint, started_at: now, ends_at: until.min(now + Backoff::REQUESTED_MAX) });
         }
     }
 }

@@ -57,7 +57,7 @@ impl Settlement {
     /// Returns `true` if a direct attempt has succeeded. That leaves the shard's queues as they were, so it need not
     /// look for due or expired messages.
     pub fn is_direct_success(&self) -> bool {
-        matches!(self.kind, ClaimKind::Direct { .. })
+        matches!(self.kind, ClaimKind::Direct { .. } | ClaimKind::Relayed)
             && matches!(self.result, ClaimResult::Outcome { after: AfterAttempt::Published, .. })
     }
 }

@@ -179,9 +179,26 @@ impl HttpAdapter {
         if let Some(report) = refuse_repeat(&payload, target, repetition, self.env.now() + timeout) {
             return report;
         }
-        let mut attempt = Attempt {
+        let identity = Identity { tenant, idempotency_header: &target.idempotency_header, secrets };
+        let mut attempt = self.begin(destination, access, identity, &payload, (timeout, repetition), send_deadline);
+        let report = self.perform(&mut attempt).await;
+        let response_permit = attempt.response_permit.into_inner();
+        AttemptReport { is_unrepeatable: repetition == Repetition::Unsafe, response_permit, ..report }
+    }
+
+    /// Returns the state of a new attempt, whose timer is running.
+    pub(super) fn begin<'a>(
+        &'a self,
+        destination: &'a Destination,
+        access: &'a Access,
+        identity: Identity<'a>,
+        payload: &'a Payload,
+        (timeout, repetition): (Duration, Repetition),
+        send_deadline: &'a SendDeadline,
+    ) -> Attempt<'a> {
+        Attempt {
             destination,
-            target,
+            target: destination.http().expect("only HTTP destinations have this adapter"),
             origin_permit: Mutex::default(),
             timer: Timer::start(timeout),
             repetition,
@@ -190,14 +207,11 @@ impl HttpAdapter {
             response_permit: Mutex::default(),
             waits: &self.waits,
             access,
-            identity: Identity { tenant, idempotency_header: &target.idempotency_header, secrets },
-            payload: &payload,
+            identity,
+            payload,
             upload: None,
             send_deadline,
-        };
-        let report = self.perform(&mut attempt).await;
-        let response_permit = attempt.response_permit.into_inner();
-        AttemptReport { is_unrepeatable: repetition == Repetition::Unsafe, response_permit, ..report }
+        }
     }
 
     /// Sends the request, follows its redirects and judges the final response.
@@ -263,7 +277,7 @@ impl HttpAdapter {
     }
 
     /// Sends one request of an attempt, and returns its response as soon as the head has arrived.
-    async fn send_hop<'a>(
+    pub(super) async fn send_hop<'a>(
         &'a self,
         attempt: &Attempt<'a>,
         mut hop: Hop,

@@ -22,6 +22,7 @@
 pub mod blobs;
 pub mod destinations;
 pub mod objects;
+pub mod relay;
 pub mod simulated;
 
 mod aborts;

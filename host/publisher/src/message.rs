@@ -66,6 +66,8 @@ pub enum ClaimKind {
         /// Number of the step.
         number: u32,
     },
+    /// No row, because the claim is for an application's relayed call. It bypasses the queue too.
+    Relayed,
 }
 
 impl ClaimedMessage {
@@ -83,14 +85,14 @@ impl ClaimedMessage {
     pub(super) fn generation(&self) -> u32 {
         match self.kind {
             ClaimKind::Queued { generation, .. } => generation,
-            ClaimKind::Direct { .. } => 1,
+            ClaimKind::Direct { .. } | ClaimKind::Relayed => 1,
         }
     }
 
     /// Returns the attempt's place in its journal, unless it belongs to a message.
     pub(super) fn direct(&self) -> Option<DirectAttempt> {
         match self.kind {
-            ClaimKind::Queued { .. } => None,
+            ClaimKind::Queued { .. } | ClaimKind::Relayed => None,
             ClaimKind::Direct { run, number } => Some(DirectAttempt { run, number, id: self.id }),
         }
     }

@@ -87,17 +87,24 @@ impl Screen {
     pub(super) fn profile(&self, payload: &Payload) -> Profile {
         let target = self.target();
         let path = payload.step.as_ref().map_or("", |call| call.path.as_str());
-        let below_base = if url::is_absolute(path) {
-            url::parse(path).ok().and_then(|url| url::relative_to(&target.url, &url)).map(Cow::Owned)
-        } else {
-            Some(Cow::Borrowed(path))
-        };
         let is_risky = payload.step.as_ref().is_some_and(|call| {
             !call.method.is_safe()
                 && (payload.reports_uncertain()
                     || self.destination.uncertain != UncertainPolicy::Retry
                     || target.repetition(call, &payload.body, &target.url) == Repetition::Unsafe)
         });
+        Profile { is_risky, ..self.locate(path) }
+    }
+
+    /// Describes a request for a path or URL, as if it were safe to repeat.
+    pub(super) fn locate(&self, path: &str) -> Profile {
+        let target = self.target();
+        let is_risky = false;
+        let below_base = if url::is_absolute(path) {
+            url::parse(path).ok().and_then(|url| url::relative_to(&target.url, &url)).map(Cow::Owned)
+        } else {
+            Some(Cow::Borrowed(path))
+        };
         let Some(below_base) = below_base else {
             let origin = url::split_origin(path).0;
             return Profile { origin: Some(origin.to_owned()), server: hash(origin), path: None, is_risky };

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_core::model::account::AccountStamp;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::fits_row;
 use forebay_core::model::message::NewMessage;
@@ -28,10 +29,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
 use super::message::{ClaimKind, ClaimedMessage, ServiceGap};
+use super::relay::{Relay, RelayPermit, RelayRequest};
 use super::step_path::{Answer, ClaimedSteps, ReusablePermit, StepPermit};
 
 /// The longest wait for a session's reply. A request to the store can delay a session.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// A relayed call cannot be queued, so it ranks ahead of the messages that are.
+const RELAY_HEAD_START: Duration = Duration::from_hours(24 * 365);
 /// Number of steps that a run can claim at once. Further ones become messages.
 pub const DIRECT_STEPS_MAX: usize = 256;
 
@@ -145,6 +149,38 @@ impl StepLanes {
             }
         }
         permits
+    }
+
+    /// Asks for the permits of a relayed call, in the lane that this host's steps to its endpoint would take. If that is
+    /// on another host, a local shard stands in. Returns `None` if the lane cannot send it now.
+    pub async fn acquire_relayed(&self, call: &Relay, request: &RelayRequest) -> Option<RelayPermit> {
+        let EndpointName { tenant, destination, connection } = call.endpoint().clone();
+        let home = usize::from(self.store.shard_of(&tenant, &destination).0);
+        let substitute = || {
+            let local = Vec::from_iter(self.shards.iter().filter_map(|channel| channel.sender()));
+            local.get(home.checked_rem(local.len())?).cloned()
+        };
+        let Some(session) = self.shards.get(home).and_then(|channel| channel.sender()).or_else(substitute) else {
+            // A host without a shard has no lanes. Its calls are still bounded by the limits of the admin API.
+            return Some(RelayPermit(None));
+        };
+        let message = ClaimedMessage {
+            id: call.new_id(),
+            kind: ClaimKind::Relayed,
+            tenant,
+            destination,
+            connection,
+            bytes: u32::try_from(request.body.len()).unwrap_or(u32::MAX),
+            expire_at: None,
+            lateness: Duration::ZERO,
+            service_gap: ServiceGap::default(),
+        };
+        let steps = vec![NewStep { message, head_start: RELAY_HEAD_START, is_read: request.method.is_safe() }];
+        let (reply, response) = oneshot::channel();
+        session.try_send(PermitRequest { class: QueueClass::Interactive, steps, reusable: Vec::new(), reply }).ok()?;
+        let claim = timeout_at(env::deadline(self.wait_max), response).await.ok()?.ok()?.claims.pop()?;
+        claim.gap.stop();
+        Some(RelayPermit(Some(claim)))
     }
 
     /// Groups the requests that are due at once by shard. A timer, such as that of a sleep, is always stored as a

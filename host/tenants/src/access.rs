@@ -16,7 +16,7 @@ mod selection;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_core::http::{Hop, Verdict};
+use forebay_core::http::{Hop, Verdict, sibling_base};
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::connection::{AccountError, ConnectionEntry, ConnectionId};
 use forebay_core::model::destination::HttpTarget;
@@ -174,6 +174,33 @@ impl Access {
     /// Returns `true` if the credential has a client certificate.
     pub fn has_certificate(&self) -> bool {
         self.credential.as_ref().is_some_and(|credential| credential.rendered.identity.is_some())
+    }
+
+    /// Returns `true` if the API keeps rejecting a credential that cannot be refreshed.
+    pub fn is_rejected(&self) -> bool {
+        self.observer.is_some() && self.credential.as_deref().is_some_and(ActiveCredential::is_rejected)
+    }
+
+    /// Makes the origin of `target` the base URL if that is one of the API's other hosts. Returns `true` if `target` is
+    /// then below the base URL, which a path always is.
+    ///
+    /// The sender chooses `target`, so a pattern with a wildcard does not count: it may cover other customers' servers.
+    /// Neither do the hosts of a destination whose URL the tenant does not use.
+    pub fn reach(&mut self, destination: &HttpTarget, target: &str) -> bool {
+        if !url::is_absolute(target) || self.below_template(target).is_some() {
+            return true;
+        }
+        let Ok(target) = url::parse(target) else { return false };
+        let base = self.base_url(destination);
+        if url::relative_to(base, &target).is_some() {
+            return true;
+        }
+        let is_listed = url::is_same_origin(base, &destination.url)
+            && destination.redirect_hosts.iter().any(|pattern| pattern.is_one_host() && pattern.matches(&target));
+        let other = if is_listed { sibling_base(base, &target) } else { None };
+        let Some(other) = other.filter(|other| url::relative_to(other, &target).is_some()) else { return false };
+        self.url = Some(other);
+        true
     }
 
     /// Returns `true` if `run` is a connect or disconnect flow, and uses a key that a customer has entered. A `401` is

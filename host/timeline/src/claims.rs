@@ -353,7 +353,7 @@ impl Claims {
                 ClaimKind::Queued { generation, seq } => {
                     self.settle_queued(batch, schedule, ClaimKey { id, generation, seq }, result, now, &mut summary)
                 }
-                ClaimKind::Direct { .. } => self.settle_direct(schedule, id, result, &mut summary),
+                ClaimKind::Direct { .. } | ClaimKind::Relayed => self.settle_direct(schedule, id, result, &mut summary),
             };
             let Some(Settled { lane, permit }) = settled else {
                 let span = forebay_platform::trace::message_span(id, None, None);

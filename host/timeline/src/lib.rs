@@ -51,6 +51,7 @@ mod quarantine;
 mod reconcile_progress;
 mod recovery;
 mod rejections;
+mod relay;
 mod renewals;
 mod reports;
 mod request;
@@ -113,6 +114,7 @@ const CHECKPOINT_REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 pub struct Timeline {
     shards: Arc<[ShardHandle]>,
     destinations: watch::Receiver<Arc<Destinations>>,
+    gates: watch::Receiver<Option<Arc<gates::Gates>>>,
     wake: watch::Sender<u64>,
     evidence: Arc<ServiceEvidence>,
     reports: Arc<LaneReports>,
@@ -296,6 +298,7 @@ impl Timeline {
         Ok(Self {
             shards: shards.into(),
             destinations: subscriptions.destinations,
+            gates: subscriptions.gates,
             wake,
             evidence: Arc::clone(&ctx.evidence),
             reports: Arc::clone(&ctx.reports),

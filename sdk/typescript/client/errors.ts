@@ -16,12 +16,15 @@ export class ApiError extends ForebayError {
   readonly code: ErrorCode | "unexpected_response" | (string & {});
   /** Why `connections.submit` has not kept a key, such as `key_rejected` or `account_taken`. */
   readonly reason?: string;
+  /** The delay that the response has asked for, or 0. */
+  readonly retryAfterMs: number;
 
-  constructor(status: number, code: ApiError["code"], message: string, reason?: string) {
+  constructor(status: number, code: ApiError["code"], message: string, reason?: string, retryAfterMs = 0) {
     super(message);
     this.status = status;
     this.code = code;
     this.reason = reason;
+    this.retryAfterMs = retryAfterMs;
   }
 }
 

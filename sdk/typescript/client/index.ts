@@ -4,12 +4,14 @@
 // runs in the host, a *flow* is one of its functions, and a *run* is one job that executes a flow.
 
 import type { components, operations } from "./api.js";
+import { DirectCaller, type DirectOptions, type DirectRequest } from "./direct.js";
 import { ApiError } from "./errors.js";
 import { stringifyJson } from "./json.js";
 import { Notifications } from "./notifications.js";
 import { type CallOptions, Transport, type TransportOptions, checkName, sleep } from "./transport.js";
 
 export type { ErrorCode } from "./api.js";
+export type { DirectOptions, DirectRequest } from "./direct.js";
 export { ApiError, ForebayError, UnreachableError, VerificationError } from "./errors.js";
 export type { Notification, Notifications, RequestHeaders } from "./notifications.js";
 export type { CallOptions } from "./transport.js";
@@ -73,13 +75,14 @@ const WAIT_MS_MAX = 30_000;
 /** A listed step is no longer held, or the token may see its run without being allowed to resolve it. */
 const SKIPPED_CODES = ["not_uncertain", "already_ended", "not_found", "forbidden"];
 
-/** A client of one Forebay deployment. Every call is retried while the host is unreachable or busy. */
+/** A client of one Forebay deployment. Every call but a direct one is retried while the host is unreachable or busy. */
 export class Forebay {
   readonly tenants: Tenants;
   readonly connections: Connections;
   readonly runs: Runs;
   readonly messages: Messages;
   readonly notifications: Notifications;
+  readonly #transport: Transport;
 
   constructor(options: ForebayOptions) {
     const transport = new Transport(options);
@@ -88,6 +91,23 @@ export class Forebay {
     this.runs = new Runs(transport);
     this.messages = new Messages(transport);
     this.notifications = new Notifications(options.notificationSecret);
+    this.#transport = transport;
+  }
+
+  /**
+   * Calls a tenant's API once, with the tenant's credential, and returns the provider's response whatever its status.
+   *
+   * `path` is appended to the destination's base URL. If the host refuses or fails the call, this throws an `ApiError`
+   * with a code such as `connection_missing`, `connection_rejected` or `rate_limited`.
+   */
+  async request(tenant: string, destination: string, path: string | URL, init: DirectRequest = {}): Promise<Response> {
+    return new DirectCaller(this.#transport, tenant, destination, init.connection).request(path, init);
+  }
+
+  /** Returns a `fetch` that makes each request of a vendor's client a direct call. That client needs no key. */
+  fetchFor(tenant: string, destination: string, { connection }: DirectOptions = {}): typeof fetch {
+    const caller = new DirectCaller(this.#transport, tenant, destination, connection);
+    return (input, init) => caller.fetch(input, init);
   }
 }
 

@@ -50,7 +50,8 @@ type Attempt = { reply: unknown } | { error: ApiError | UnreachableError; retryA
 
 /** @internal */
 export class Transport {
-  readonly #base: string;
+  /** The URL of the admin listener, without a trailing slash. */
+  readonly base: string;
   readonly #headers: Headers;
   readonly #retryForMs: number;
   readonly #timeoutMs: number;
@@ -62,7 +63,7 @@ export class Transport {
     if (!["http:", "https:"].includes(url.protocol) || url.username || url.password) {
       throw new TypeError("`url` must start with http:// or https://, and contain no user name or password");
     }
-    this.#base = url.origin + url.pathname.replace(/\/$/, "");
+    this.base = url.origin + url.pathname.replace(/\/$/, "");
     this.#headers = new Headers({ "content-type": "application/json" });
     const token = options.token?.trim();
     if (token) {
@@ -78,7 +79,7 @@ export class Transport {
   /** Calls an operation until it succeeds, fails for good or runs out of time. */
   async call<Id extends keyof operations>(id: Id, call: Call<Id>): Promise<Reply<Id>> {
     const [method, template] = ROUTES[id];
-    const url = new URL(this.#base + fillPath(template, call.path ?? {}));
+    const url = new URL(this.base + fillPath(template, call.path ?? {}));
     for (const [name, value] of Object.entries(call.query ?? {})) {
       if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
     }
@@ -97,6 +98,14 @@ export class Transport {
       if (!isTransient(attempt.error) || performance.now() + delayMs > deadline) throw attempt.error;
       await sleep(delayMs, call.signal);
     }
+  }
+
+  /** Sends a request once, with the token as its only `Authorization`. */
+  fetch(request: Request): Promise<Response> {
+    const authorization = this.#headers.get("authorization");
+    if (authorization) request.headers.set("authorization", authorization);
+    else request.headers.delete("authorization");
+    return (this.#fetch ?? fetch)(request);
   }
 
   async #attempt(url: URL, request: RequestInit, timeoutMs: number, signal?: AbortSignal): Promise<Attempt> {
@@ -162,12 +171,21 @@ function fillPath(template: string, values: Record<string, unknown>): string {
 function interpret(response: Response, text: string): Attempt {
   const body = parseJson(text);
   if (response.ok && body !== undefined) return { reply: body };
-  const { status } = response;
-  const error =
-    typeof body?.error?.code === "string"
-      ? new ApiError(status, body.error.code, body.error.message, body.error.reason)
-      : new ApiError(status, "unexpected_response", `the response, with status ${status}, is not from Forebay's API`);
-  return { error, retryAfterMs: parseRetryAfter(response.headers.get("retry-after") ?? "") };
+  const error = toApiError(response, text);
+  return { error, retryAfterMs: error.retryAfterMs };
+}
+
+/**
+ * Returns the error for a response that has this body.
+ *
+ * @internal
+ */
+export function toApiError({ status, headers }: Response, text: string): ApiError {
+  const { code, message, reason } = parseJson(text)?.error ?? {};
+  const retryAfterMs = parseRetryAfter(headers.get("retry-after") ?? "");
+  if (typeof code === "string") return new ApiError(status, code, message, reason, retryAfterMs);
+  const unexpected = `the response, with status ${status}, is not from Forebay's API`;
+  return new ApiError(status, "unexpected_response", unexpected, undefined, retryAfterMs);
 }
 
 /** Returns the delay in milliseconds. A host sends seconds, but a proxy may send a date. */

@@ -7,6 +7,7 @@ mod baseline;
 mod breadth;
 mod claim;
 mod cluster;
+mod direct;
 mod disk_probe;
 mod drain;
 mod drr;
@@ -51,6 +52,7 @@ Examples:
   forebay-bench scale-out --pack ts-steps.fpk --cases records
   forebay-bench waiting --pack steps.fpk
   forebay-bench runs --pack scripted.fpk --parts signals,answers
+  forebay-bench direct
   forebay-bench edit-loop
   forebay-bench drain --items 100000
   forebay-bench claim --json
@@ -88,6 +90,8 @@ enum Benchmark {
     Waiting(waiting::Arguments),
     /// Measure waits for signals, a fan-out to children, and routes that answer
     Runs(runs::Arguments),
+    /// Measure the time that a direct call adds to a request
+    Direct(direct::Arguments),
     /// Compare the CPU time of a paged sync into PostgreSQL with that of a plain Node.js script
     Sync(sync::Arguments),
     /// Measure the time in `forebay dev` from saving a TypeScript file until the new code answers a webhook
@@ -156,6 +160,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::ScaleOut(args) => scale_out::run(args, env).await,
         Benchmark::Waiting(args) => waiting::run(args, env).await,
         Benchmark::Runs(args) => runs::run(args, env).await,
+        Benchmark::Direct(args) => direct::run(args, env).await,
         Benchmark::Sync(args) => sync::run(args, env).await,
         Benchmark::EditLoop(args) => edit_loop::run(args, env).await,
         Benchmark::Drain(args) => drain::run(args, env).await,

@@ -66,6 +66,7 @@ impl Adapter {
                 repeats_all: _,
                 redirect_hosts: _,
                 list_brackets: _,
+                direct_calls: _,
             }) => {
                 if http2 {
                     Self::Http2

@@ -175,14 +175,9 @@ impl Scope<'_> {
 
     /// Returns the URL for a redirect to `target` if that keeps the credential. It has the base URL's parameters again.
     fn keep_inside(&self, target: &Uri) -> Result<Option<Uri>, RedirectError> {
-        let mut base = self.base.clone();
-        // A pattern names only hosts, and another port of one may be anybody's service.
-        let is_same_service =
-            target.scheme() == base.scheme() && url::port_or_default(target) == url::port_or_default(&base);
-        if is_same_service && self.redirect_hosts.iter().any(|pattern| pattern.matches(target)) {
-            let query = base.query().map(|query| format!("?{query}")).unwrap_or_default();
-            base = url::parse(&format!("{}/{query}", url::origin(target))).map_err(|_| RedirectError::Invalid)?;
-        }
+        let is_listed = self.redirect_hosts.iter().any(|pattern| pattern.matches(target));
+        let sibling = if is_listed { sibling_base(self.base, target) } else { None };
+        let base = sibling.unwrap_or_else(|| self.base.clone());
         let Some(path) = url::relative_to(&base, target) else { return Ok(None) };
         url::join(&base, &path).map(Some).map_err(|_| RedirectError::Invalid)
     }
@@ -205,6 +200,17 @@ impl Scope<'_> {
         }
         url::parse(target.as_str()).ok()
     }
+}
+
+/// Returns the base URL at another of an API's hosts, that of `target`. It has the parameters of `base`.
+///
+/// Returns `None` unless both have the same scheme and port, because another port may be anybody's service.
+pub fn sibling_base(base: &Uri, target: &Uri) -> Option<Uri> {
+    if target.scheme() != base.scheme() || url::port_or_default(target) != url::port_or_default(base) {
+        return None;
+    }
+    let query = base.query().map(|query| format!("?{query}")).unwrap_or_default();
+    url::parse(&format!("{}/{query}", url::origin(target))).ok()
 }
 
 impl Hop {

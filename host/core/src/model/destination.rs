@@ -240,6 +240,8 @@ pub struct HttpTarget {
     pub http2: bool,
     /// Whether the API expects [brackets](super::form_lists) after the name of a list.
     pub list_brackets: bool,
+    /// Whether the application may call it through the host, without a flow.
+    pub direct_calls: bool,
 }
 
 impl HttpTarget {
@@ -257,6 +259,7 @@ impl HttpTarget {
             redirect_hosts: Vec::new(),
             http2: false,
             list_brackets: false,
+            direct_calls: false,
         }
     }
 }

@@ -122,6 +122,11 @@ impl HostPattern {
         self.matches(url) && (self.0 == "*" || split_port(&self.0).1.is_some() || unusual_port(url).is_none())
     }
 
+    /// Returns `true` if the pattern has no wildcard in its host.
+    pub fn is_one_host(&self) -> bool {
+        !self.0.starts_with('*')
+    }
+
     /// Orders the patterns that match one host, from the widest to the narrowest.
     pub fn specificity(&self) -> usize {
         split_port(&self.0).0.trim_start_matches('*').len()

@@ -147,7 +147,7 @@ impl DestinationTransport {
                     access.check_account(&stamp).map_err(|error| wrong_account(error, call.reader))?;
                     return Ok(access);
                 }
-                Err(Postponement { reason: PostponementReason::Unusable(reason), .. }) => {
+                Err(Postponement { reason, .. }) if reason.is_problem() => {
                     return Err(ReadCallError::transient(CallOutcome::NoCredential, call.reader, None, reason));
                 }
                 // `Connecting` means that the pack's flows for setting up a new connection have yet to end. Waiting for

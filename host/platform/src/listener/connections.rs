@@ -79,7 +79,8 @@ impl Connections {
         let position = Position::Anonymous(anonymous.insert((), 1, eviction.clone()));
         self.open.increment(1.0);
         let account = Account::Listener { _descriptor: descriptor };
-        let state = Mutex::new(State { position, account, is_handling: false, unauthenticated_requests: 0 });
+        let state =
+            Mutex::new(State { position, account, is_handling: false, streams: 0, unauthenticated_requests: 0 });
         Arc::new(Connection { connections: self.clone(), peer, eviction, state })
     }
 }
@@ -96,6 +97,8 @@ struct State {
     position: Position,
     account: Account,
     is_handling: bool,
+    /// Number of [`Streaming`] guards.
+    streams: u32,
     unauthenticated_requests: u32,
 }
 
@@ -156,6 +159,13 @@ impl Connection {
         Ok(())
     }
 
+    /// Keeps the connection open beyond its age limit and during a shutdown, for a response whose body is still being
+    /// produced. The producer must limit its own time.
+    pub fn begin_stream(self: &Arc<Self>) -> Streaming {
+        self.state.lock().streams += 1;
+        Streaming(Arc::clone(self))
+    }
+
     /// Records that a request head has arrived.
     pub(super) fn begin_request(&self) {
         let mut state = self.state.lock();
@@ -174,9 +184,19 @@ impl Connection {
         !keeps_others_out && state.unauthenticated_requests < UNAUTHENTICATED_REQUESTS_MAX
     }
 
-    /// Returns whether a request is waiting for its response.
+    /// Returns whether a request is waiting for its response, or for the rest of it.
     pub(super) fn is_handling(&self) -> bool {
-        self.state.lock().is_handling
+        let state = self.state.lock();
+        state.is_handling || state.streams > 0
+    }
+}
+
+/// The guard of [`Connection::begin_stream`].
+pub struct Streaming(Arc<Connection>);
+
+impl Drop for Streaming {
+    fn drop(&mut self) {
+        self.0.state.lock().streams -= 1;
     }
 }
 
@@ -196,6 +216,17 @@ mod tests {
     fn connect(connections: &Arc<Connections>) -> Arc<Connection> {
         let descriptor = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         connections.insert(([127, 0, 0, 1], 1).into(), descriptor)
+    }
+
+    #[test]
+    fn request_counts_as_handled_until_its_stream_ends() {
+        let connection = connect(&Connections::new(1, Gauge::noop(), Counter::noop()));
+        connection.begin_request();
+        let stream = connection.begin_stream();
+        connection.end_request();
+        assert!(connection.is_handling());
+        drop(stream);
+        assert!(!connection.is_handling());
     }
 
     #[test]

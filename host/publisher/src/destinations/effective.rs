@@ -63,6 +63,7 @@ fn target_settings(target: &Target) -> Value {
                 "redirect_hosts": Vec::from_iter(http.redirect_hosts.iter().map(ToString::to_string)),
                 "http2": http.http2.then_some(true),
                 "list_brackets": http.list_brackets.then_some(true),
+                "direct_calls": http.direct_calls.then_some(true),
             })
         }
         Target::Sql(sql) => json!({

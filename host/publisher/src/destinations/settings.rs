@@ -143,7 +143,7 @@ section! {
         #[schemars(example = &"x-idempotency-key", extend("x-rules" = [Tenant, Http]))]
         idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
         /// The API's other hosts, such as `["*.api.example"]`. A redirect to one of them keeps the credential, if it
-        /// has the scheme and port of the base URL.
+        /// has the scheme and port of the base URL. So does a direct call to one that is listed without `*`.
         #[schemars(length(max = 16), example = ["*.api.example"], extend("x-rules" = [Tenant, Audited, Http]))]
         redirect_hosts: Vec<String> = Vec::new(),
         /// Whether to offer HTTP/2 over TLS, for a server that needs it. A connection still carries one request at a
@@ -153,6 +153,10 @@ section! {
         /// Whether a list in the `form` or `query` of a TypeScript flow is sent as `a[]=1&a[]=2` instead of `a=1&a=2`.
         #[schemars(extend("x-rules" = [Tenant, Http]))]
         list_brackets: bool = false,
+        /// Whether the application may call the API through the host, without a flow. It can then do all that each
+        /// tenant's credential allows.
+        #[schemars(extend("x-rules" = [Audited, Http]))]
+        direct_calls: bool = false,
         /// For a database: the packs that may run any statement with its login, such as `["issue-sync"]`. The statements
         /// of other packs need an admin's approval.
         #[schemars(length(max = 64), example = ["issue-sync"], extend("x-rules" = [Audited, Sql]))]
@@ -350,6 +354,7 @@ impl RawDestination {
             redirect_hosts,
             http2: self.http2,
             list_brackets: self.list_brackets,
+            direct_calls: self.direct_calls,
         })
     }
 

@@ -71,6 +71,15 @@ impl Audit<'_> {
         self.store.write_rows("save_audit", 1, move |tx| Box::pin(save(tx, entry, payer))).await
     }
 
+    /// Like [`Self::save`], for several entries with distinct IDs, which no tenant's token has caused.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::save`].
+    pub async fn save_all(self, entries: Vec<AuditEntry>) -> Result<(), StoreError> {
+        self.store.write_rows("save_audit", entries.len(), move |tx| Box::pin(save_all(tx, entries))).await
+    }
+
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
     ///
     /// # Errors
@@ -166,6 +175,13 @@ async fn save(tx: &mut Transaction<'_>, entry: AuditEntry, payer: Option<TenantN
     tx.connection.buffer(query!(
         SAVE, id, created_at, actor, address, operation, path, tenant, details, status, charged_to, bytes
     ));
+    Ok(())
+}
+
+async fn save_all(tx: &mut Transaction<'_>, entries: Vec<AuditEntry>) -> Result<(), SqlError> {
+    for entry in entries {
+        save(tx, entry, None).await?;
+    }
     Ok(())
 }
 

@@ -69,11 +69,18 @@ impl Tenants {
         connection: ConnectionNumber,
         destination: &Destination,
     ) -> Option<String> {
-        match self.resolve(None, tenant, connection, destination, Traffic::Messages).err()?.reason {
-            PostponementReason::Unusable(message) => Some(message),
-            reason @ PostponementReason::Connecting => Some(reason.to_string()),
-            PostponementReason::RateLimit | PostponementReason::Refresh | PostponementReason::ObjectStore => None,
-        }
+        self.obstacle(tenant, connection, destination).map(|reason| reason.to_string())
+    }
+
+    /// Like [`Self::problem`], but tells the kinds of problem apart.
+    pub fn obstacle(
+        &self,
+        tenant: &TenantName,
+        connection: ConnectionNumber,
+        destination: &Destination,
+    ) -> Option<PostponementReason> {
+        let reason = self.resolve(None, tenant, connection, destination, Traffic::Messages).err()?.reason;
+        (reason.is_problem() || reason == PostponementReason::Connecting).then_some(reason)
     }
 
     /// Returns the check of [`Access::check_account`] in advance, if the destination has a rate limit and the

@@ -34,9 +34,24 @@ pub enum PostponementReason {
     /// The object store is busy, and the tenant has its share of transfers with the destination.
     #[error("waiting for the host's object store")]
     ObjectStore,
-    /// The credential or binding is missing or unusable. The message says what to do.
+    /// The tenant has no connection or credential. The message says what to do.
+    #[error("{0}")]
+    #[strum(serialize = "unusable")]
+    Missing(String),
+    /// The grant has no valid token, and only its user can get another. The message says what to do.
+    #[error("{0}")]
+    #[strum(serialize = "unusable")]
+    Rejected(String),
+    /// The credential or binding is unusable for another reason. The message says what to do.
     #[error("{0}")]
     Unusable(String),
+}
+
+impl PostponementReason {
+    /// Returns `true` if it lasts until somebody fixes the credential or the binding.
+    pub fn is_problem(&self) -> bool {
+        matches!(self, Self::Missing(_) | Self::Rejected(_) | Self::Unusable(_))
+    }
 }
 
 impl From<TenantError> for Postponement {
@@ -52,6 +67,14 @@ impl Postponement {
     /// Counts this postponement in the metrics.
     pub fn count(&self) {
         counter!("forebay_requests_held_total", "reason" => <&'static str>::from(&self.reason)).increment(1);
+    }
+
+    pub(crate) fn missing(message: String) -> Self {
+        Self { retry_in: POSTPONEMENT_MAX, reason: PostponementReason::Missing(message) }
+    }
+
+    pub(crate) fn rejected(message: String) -> Self {
+        Self { retry_in: POSTPONEMENT_MAX, reason: PostponementReason::Rejected(message) }
     }
 
     pub(crate) fn unusable(message: String) -> Self {

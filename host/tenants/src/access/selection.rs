@@ -145,7 +145,7 @@ impl Tenants {
         let name = self.credentials.connection_entry(tenant, id).map(|entry| entry.name);
         let option =
             name.filter(|name| !name.is_default()).map(|name| format!(" --connection {name}")).unwrap_or_default();
-        Postponement::unusable(format!(
+        Postponement::missing(format!(
             "the tenant is not connected to `{app}`: run forebay connection link {app} --tenant {tenant}{option}"
         ))
     }

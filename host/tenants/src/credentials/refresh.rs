@@ -448,8 +448,8 @@ impl ActiveCredential {
 }
 
 /// Returns the postponement for a `problem` that an operator can solve by running `command` for the credential.
-fn needs_command(id: &CredentialId, problem: &str, command: &str) -> Postponement {
-    Postponement::unusable(format!("{problem}: run forebay {command} {}", id.cli_arguments()))
+fn needs_command(id: &CredentialId, problem: &str, command: &str) -> String {
+    format!("{problem}: run forebay {command} {}", id.cli_arguments())
 }
 
 impl Credentials {
@@ -479,16 +479,18 @@ impl Credentials {
         let name = &id.name;
         let Some(entry) = self.resources.get(&id.key()) else {
             if self.is_app(name) {
-                return Err(needs_command(id, &format!("the tenant is not connected to `{name}`"), "connection link"));
+                let message = needs_command(id, &format!("the tenant is not connected to `{name}`"), "connection link");
+                return Err(Postponement::missing(message));
             }
-            return Err(needs_command(id, &format!("credential `{name}` is not set"), "credential set"));
+            let message = needs_command(id, &format!("credential `{name}` is not set"), "credential set");
+            return Err(Postponement::missing(message));
         };
         let active = self.active(&entry)?;
         let document = &active.document;
         let now = self.env.now();
         // This is the app itself, which has no key. Only a connection to it has one.
         if document.spec.form().is_some() {
-            return Err(Postponement::unusable(format!(
+            return Err(Postponement::missing(format!(
                 "the tenant is not connected to `{name}`: give the customer a link"
             )));
         }
@@ -516,10 +518,13 @@ impl Credentials {
         if document.is_connection() && !document.can_refresh() {
             // A token expires without any write, so the application may not have been notified yet.
             self.report_expiry(&active);
-            return Err(needs_command(id, &format!("connection `{name}` is rejected"), "connection link"));
+            let message = needs_command(id, &format!("connection `{name}` is rejected"), "connection link");
+            return Err(Postponement::rejected(message));
         }
         if !document.can_refresh() {
-            return Err(needs_command(id, &format!("credential `{name}` needs authorization"), "credential authorize"));
+            let message =
+                needs_command(id, &format!("credential `{name}` needs authorization"), "credential authorize");
+            return Err(Postponement::rejected(message));
         }
         Err(match &document.session.error {
             Some(error) => Postponement::unusable(format!("{kind} `{name}` is being retried: {error}")),

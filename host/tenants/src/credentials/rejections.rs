@@ -60,6 +60,11 @@ impl ActiveCredential {
         (self.document.effective_spec(), self.document.authorized_at)
     }
 
+    /// Returns `true` if the API has rejected it so often in a row that it is marked.
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.rejections.is_at_limit()
+    }
+
     /// Returns `true` for a key or an OAuth2 token that only a user can replace.
     pub(crate) fn is_unrefreshable(&self) -> bool {
         !self.document.can_refresh()

@@ -4,7 +4,7 @@
 //! [`Claims::claim_direct`]. Like any other claim, a direct one takes a permit of its lane's limit and one of the
 //! host's in-flight limit, but it never enters the shard's index of queued messages. It is made only if its lane could
 //! send a message now, and the step would be the next one to be sent if it were queued. A step that gets no claim is
-//! stored as an ordinary message.
+//! stored as an ordinary message. An application's relayed call is claimed in the same way, and fails without a claim.
 
 use std::time::Duration;
 
@@ -79,6 +79,10 @@ impl Claims {
                 continue;
             }
             let Some(lane) = turn.lane_of(&message, class, destinations) else { continue };
+            // A relayed call never becomes a message, so it would not make a restored lane reconcile itself.
+            if message.kind == ClaimKind::Relayed {
+                turn.schedule.reconciliation.request(lane);
+            }
             if turn.is_behind_queue(lane, head_start) {
                 continue;
             }
@@ -112,7 +116,7 @@ impl Claims {
     /// Releases the in-flight permit of an answered step and returns its lane permit, if it still has one for `lane`.
     fn take_over(&mut self, previous: &ReusablePermit, lane: LaneNumber) -> Option<Permit> {
         let permit = match previous.kind {
-            ClaimKind::Direct { .. } => {
+            ClaimKind::Direct { .. } | ClaimKind::Relayed => {
                 self.direct.get_mut(&previous.id).filter(|claim| claim.lane == lane)?.permit.take()
             }
             ClaimKind::Queued { generation, seq } => {
