@@ -19,6 +19,7 @@ use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKe
 use forebay_core::model::query::is_credential_name;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_store::{NewEvent, Webhook, WebhookKind};
@@ -183,6 +184,7 @@ impl Recipient {
             received_at: now,
             ordering: Ordering::None,
             coalescing: Coalescing::None,
+            source_rules: SourceRules::NONE,
             reused_key: ReusedKey::Refuse,
             kind,
             owner: None,

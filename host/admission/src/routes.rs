@@ -125,6 +125,7 @@ impl RouteEntry {
             received_at,
             ordering: route.ordering,
             coalescing: route.coalescing,
+            source_rules: route.source_rules,
             reused_key: route.reused_key,
             // The events of a signal route start no run. They wake a run that waits for a signal of that name.
             kind: match (&route.signal, &route.app) {

@@ -127,6 +127,7 @@ fn as_stored(webhook: &Webhook, new_event: &NewEvent) -> Event {
         identity: [0; 32],
         // This is set only when a long run continues in a new execution, and never for a webhook.
         chain_route: None,
+        collected: Vec::new(),
         content_type: webhook.content_type.clone(),
         headers: webhook.headers.clone(),
         body: new_event.body.clone(),

@@ -17,6 +17,7 @@ use forebay_core::model::journal::{Reception, Step};
 use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::redraw::Redraw;
+use forebay_core::model::source_rules::{Collect, WhenRunning};
 use forebay_core::model::step::{Operation, Relation, StepErrorKind, StepRequest};
 use forebay_core::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -146,6 +147,12 @@ with_body! {
         route: String,
         /// Source key of a timer, a flow or a stored event.
         source: String,
+        /// For a flow with a `source`, as in the API.
+        collect: Collect,
+        /// For a flow with a `source`, as in the API.
+        when_running: WhenRunning,
+        /// The later events in the batch of a stored one.
+        collected: Vec<Entry>,
         /// Name or ID of the connection that its runs belong to.
         connection: String,
         /// Marks an event that intake has already split and identified.

@@ -53,6 +53,8 @@ pub struct Run {
     pub finished_at: Option<Timestamp>,
     /// ID of its latest execution, which has the steps and the log.
     pub execution_id: WorkItemId,
+    /// ID of the run that has taken its event into a batch. This one is then `ignored`.
+    pub collected_by: Option<WorkItemId>,
 }
 
 /// What a run waits for. If it waits for several steps, this is a request that is held or failing, or else the first step.
@@ -130,6 +132,8 @@ pub enum WaitReason {
     /// All work is on hold, or its tenant is not active, has lost the pack or is far over its quota.
     // A hold stops all hosts until an operator releases it, as after a restore of the database.
     Hold,
+    /// It waits for further events, under `collect`.
+    Collecting,
     /// Its flow sleeps.
     Sleep,
     /// Its flow waits for a signal or a callback.

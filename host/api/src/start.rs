@@ -5,6 +5,7 @@
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, SignalName};
+use forebay_core::model::source_rules::{Collect, WhenRunning};
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -35,6 +36,12 @@ pub struct StartRun {
     /// Except for an operator of all tenants, the flow must be in the manifest's `api.with_source_key`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_key: Option<String>,
+    /// With `source_key`: gives one run the inputs of all starts that gather for the flow and key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub collect: Option<Collect>,
+    /// With `source_key`: what happens while the key has an unfinished run of the flow. Defaults to `wait`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub when_running: Option<WhenRunning>,
     /// Makes retries safe: for each tenant, connection, pack and flow, only the first use of a key starts a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[!-~]{1,255}$")]

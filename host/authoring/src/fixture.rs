@@ -109,6 +109,9 @@ impl<'e> EntryKind<'e> {
         ensure!(entry.key.is_none() || matches!(kind, Self::Signal(_)), "only a `signal` has a `key`");
         let starts_runs = matches!(kind, Self::Webhook | Self::Injected | Self::Schedule(_) | Self::Flow(_));
         ensure!(entry.connection.is_none() || starts_runs, "only an entry that starts a run has a `connection`");
+        let has_rules = entry.collect.is_some() || entry.when_running.is_some();
+        ensure!(!has_rules || matches!(kind, Self::Flow(_)), "only a `flow` has `collect` and `when_running`");
+        ensure!(entry.collected.is_none() || entry.stored.is_some(), "only a `stored` event has `collected`");
         ensure!(entry.force.is_none() || matches!(kind, Self::Cancel(_)), "only `cancel` can have `force`");
         Ok(kind)
     }

@@ -11,6 +11,7 @@
 //! in the recorded order. Each run that ends is also put through a journal replay, to test both ways of resuming it.
 
 pub(crate) mod blobs;
+mod collecting;
 pub(crate) mod connections;
 mod effects;
 pub(crate) mod records;
@@ -35,6 +36,7 @@ use forebay_core::model::names::{DestinationName, RouteName};
 use forebay_core::model::pack::{GenerationNumber, Ordering};
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::record::Record;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
@@ -150,6 +152,8 @@ enum Scheduled {
     Reply(Box<OpenRequest>, SimulatedReply),
     /// The run's timer may have run out.
     Wake,
+    /// The batch that the run is gathering may be due.
+    Gather,
     /// The run's timer fires, as it did in a real run.
     Fire,
 }
@@ -288,9 +292,13 @@ impl MemoryHost {
     }
 
     /// Creates a run for each input. They share one batch of reads, unless one might depend on another's state.
-    pub(crate) async fn submit(&mut self, inputs: Vec<RunInput>) {
-        let runs = Vec::from_iter(inputs.into_iter().map(|input| self.create(input)));
-        if self.flow.manifest().state.is_none() {
+    pub(crate) async fn submit(&mut self, inputs: Vec<RunInput>, rules: SourceRules) {
+        let runs = Vec::from_iter(inputs.into_iter().map(|input| {
+            let run = self.create(input);
+            self.arrive(run, rules);
+            run
+        }));
+        if self.flow.manifest().state.is_none() && rules == SourceRules::NONE {
             self.read(&runs).await;
         }
     }
@@ -306,7 +314,9 @@ impl MemoryHost {
                 self.execute(run).await;
             } else if !self.end_next_step(self.now) {
                 let Some(run) = self.startable.pop_first() else { return };
-                self.begin(run).await;
+                if self.gather(run) {
+                    self.begin(run).await;
+                }
             }
         }
     }
@@ -350,12 +360,12 @@ impl MemoryHost {
         self.runs.into_iter().map(HostedRun::into_report).collect()
     }
 
-    /// Carries out what is next on the agenda, if it is due by `until` and its run has begun.
+    /// Carries out what is next on the agenda, if it is due by `until` and its run has begun or is gathering.
     fn end_next_step(&mut self, until: Timestamp) -> bool {
         let Some(entry) = self.agenda.first_entry() else { return false };
         let AgendaKey { at, step, .. } = *entry.key();
         let (run, _) = step;
-        if at > until || !self.runs[run].has_begun {
+        if at > until || !(self.runs[run].has_begun || matches!(entry.get(), Scheduled::Gather)) {
             return false;
         }
         let scheduled = entry.remove();
@@ -383,6 +393,11 @@ impl MemoryHost {
             }
             // The entry is outdated if the run has set another timer since.
             Scheduled::Wake => run.wake_at == Some(at) && !run.has_ended(),
+            Scheduled::Gather if run.has_begun || run.has_ended() => false,
+            Scheduled::Gather => {
+                self.now = self.now.max(at);
+                return self.promote(index);
+            }
             Scheduled::Fire => {
                 run.fired_at = Some(at);
                 run.has_begun && !run.has_ended()

@@ -53,6 +53,7 @@ pub mod run_log;
 pub mod run_status;
 pub mod same_request;
 pub mod signal;
+pub mod source_rules;
 pub mod sql;
 pub mod statements;
 pub mod step;

@@ -61,6 +61,7 @@ pub fn event() -> Event {
         generation: GenerationNumber(3),
         route: "github".parse().unwrap(),
         chain_route: None,
+        collected: Vec::new(),
         identity: [0; 32],
         source_key: None,
         dedup_key: "d".to_owned(),

@@ -41,7 +41,7 @@ impl Input {
     /// the state and settings that the flow has started with, which the run has recorded by now.
     pub(super) fn into_resumed(self, seen: RecordedInput) -> Self {
         Self {
-            event: Event { headers: Vec::new(), body: Bytes::new(), ..self.event },
+            event: Event { headers: Vec::new(), body: Bytes::new(), collected: Vec::new(), ..self.event },
             action: self.action.map(|action| DueAction { body: Bytes::new(), ..action }),
             is_obsolete: false,
             state: None,
@@ -51,6 +51,6 @@ impl Input {
 
     /// Returns the size of the Event's and the action's bodies.
     pub(super) fn body_bytes(&self) -> u64 {
-        (self.event.body.len() + self.action.as_ref().map_or(0, |action| action.body.len())) as u64
+        (self.event.body_bytes() + self.action.as_ref().map_or(0, |action| action.body.len())) as u64
     }
 }

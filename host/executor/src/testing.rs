@@ -15,6 +15,7 @@ use forebay_core::model::pack::{
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::signal::SignalAddress;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env::{Env, ManualClock};
@@ -89,6 +90,7 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
             source_key: None,
             ordering: Ordering::Source,
             coalescing: Coalescing::None,
+            source_rules: SourceRules::NONE,
             failed_head,
             queue_class: QueueClassRule::DEFAULT,
             keep_headers: Vec::new(),

@@ -1,5 +1,6 @@
 //! Tells the attempts in flight that nobody wants their steps any more: the flow has aborted one, its run was
-//! cancelled by force or is being erased, or its tenant was deleted.
+//! cancelled by force or is being erased, or its tenant was deleted. A run that a later one has replaced gives up
+//! only the requests that are safe to repeat, because it must learn the outcome of any other to compensate for it.
 //!
 //! The decision to abort a step can be made on any host, so this polls the store, but only while a step is in flight.
 
@@ -7,12 +8,17 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::step::StepError;
 use forebay_platform::env;
 use forebay_store::Store;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+
+use super::attempt_result::{AttemptReport, AttemptResult};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -23,12 +29,32 @@ pub(super) struct Aborts {
     attempts: Mutex<Option<HashMap<MessageId, InFlight>>>,
 }
 
+/// Why an attempt is dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Abort {
+    Unwanted,
+    Replaced,
+}
+
+impl Abort {
+    /// The request was dropped in flight, so it may have arrived. That says nothing about the destination's health.
+    pub(super) fn report() -> AttemptReport {
+        AttemptReport { is_unrelated: true, ..AttemptResult::no_response("the request was aborted").into() }
+    }
+
+    /// Returns the outcome of the step, unless the store decides that.
+    pub(super) fn outcome(self) -> Option<StepOutcome> {
+        (self == Self::Replaced).then(|| Err(StepError::run_cancelled()))
+    }
+}
+
 struct InFlight {
     run: WorkItemId,
     /// `None` if this host does not know the tenant, which may be configured on another. Its absence must then not be
     /// taken for a deletion.
     tenant: Option<TenantName>,
-    abort: oneshot::Sender<()>,
+    repetition: Repetition,
+    abort: oneshot::Sender<Abort>,
 }
 
 impl Aborts {
@@ -37,13 +63,20 @@ impl Aborts {
     }
 
     /// Resolves once the step that has this message is aborted.
-    pub(super) async fn wait_for(self: &Arc<Self>, id: MessageId, run: WorkItemId, tenant: &TenantName) {
+    pub(super) async fn wait_for(
+        self: &Arc<Self>,
+        id: MessageId,
+        run: WorkItemId,
+        tenant: &TenantName,
+        repetition: Repetition,
+    ) -> Abort {
         let (abort, receiver) = oneshot::channel();
         let tenant = self.store.tenants().directory().get(tenant).map(|_| tenant.clone());
-        self.register(id, InFlight { run, tenant, abort });
+        self.register(id, InFlight { run, tenant, repetition, abort });
         // A sender that is dropped without a signal does not mean that the step was aborted.
-        if receiver.await.is_err() {
-            std::future::pending().await
+        match receiver.await {
+            Ok(abort) => abort,
+            Err(_) => std::future::pending().await,
         }
     }
 
@@ -84,6 +117,7 @@ impl Aborts {
         let requests: HashSet<_> = self.store.runs().aborted_requests().await.into_iter().flatten().collect();
         // An ordinary cancellation lets a request in flight finish. Only a forced one cuts it off.
         let runs: HashSet<_> = self.store.runs().forced().await.into_iter().flatten().collect();
+        let replaced: HashSet<_> = self.store.runs().replaced_requests().await.into_iter().flatten().collect();
         let tenants = self.store.tenants().directory();
         let mut attempts = self.attempts.lock();
         let Some(attempts) = attempts.as_mut() else { return };
@@ -92,7 +126,11 @@ impl Aborts {
             is_deleted || requests.contains(id) || runs.contains(&attempt.run)
         });
         for (_, attempt) in unwanted {
-            _ = attempt.abort.send(());
+            _ = attempt.abort.send(Abort::Unwanted);
+        }
+        let safe = attempts.extract_if(|id, attempt| attempt.repetition == Repetition::Safe && replaced.contains(id));
+        for (_, attempt) in safe {
+            _ = attempt.abort.send(Abort::Replaced);
         }
     }
 }

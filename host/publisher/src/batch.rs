@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use forebay_core::lanes::DeliveryError;
 use forebay_core::model::destination_lane::EndpointName;
+use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::timer_outcome;
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
@@ -47,7 +48,7 @@ use metrics::{Counter, Histogram};
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
-use super::aborts::Aborts;
+use super::aborts::{Abort, Aborts};
 use super::adapter::CAPABILITY_LOST;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::attempt_result::{AttemptReport, AttemptResult, RetryState};
@@ -419,33 +420,30 @@ impl Engine {
         let writing = profile.as_ref().is_some_and(|profile| profile.is_risky).then(|| self.risky_writes.token());
         let report = if writing.is_some() && self.risky_writes.is_closed() {
             // It was screened just before the host began to stop.
-            Some(AttemptResult::Aborted("the host is stopping".to_owned()).into())
+            Ok(AttemptResult::Aborted("the host is stopping".to_owned()).into())
         } else {
             self.call_adapter(&claim, attempt, connection, payload, send_deadline).await
         };
         drop(writing);
         latency.complete();
-        let is_aborted = report.is_none();
-        // The request was dropped in flight, so it may have arrived. That says nothing about the destination's health.
-        let mut report = report.unwrap_or_else(|| AttemptReport {
-            is_unrelated: true,
-            ..AttemptResult::no_response("the request was aborted").into()
-        });
+        let abort = report.as_ref().err().copied();
+        let mut report = report.unwrap_or_else(|_| Abort::report());
         let mut policy = claim.route.policy;
         // A request that may have arrived is not repeated if its flow has aborted it, or has asked to be told of an
         // uncertain outcome.
-        if reports_uncertain || is_aborted {
+        if reports_uncertain || abort.is_some() {
             policy.uncertain = UncertainPolicy::End;
         }
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         claim.route.metrics.record_attempt(kind, &report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
-        let profile = if is_aborted { None } else { profile };
+        let profile = profile.filter(|_| abort.is_none());
         let lane_delay = self.learn(&mut claim, profile, &report, finished_at - elapsed..finished_at);
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
         claim.error = report.lane_error(finished_at);
         let after = report.decide(RetryState { elapsed, ..retries }, &policy, finished_at);
+        report.step_outcome = report.step_outcome.or(abort.and_then(Abort::outcome));
         let backoff_until = lane_delay.map(|delay| finished_at + delay);
         if let Some(until) = backoff_until {
             self.store_backoff(claim.message.endpoint(), finished_at, until);
@@ -468,7 +466,7 @@ impl Engine {
             rejected_with: report.rejected_with,
             ended_at: finished_at,
         };
-        let failure = record.error.as_ref().filter(|_| !is_aborted);
+        let failure = record.error.as_ref().filter(|_| abort.is_none());
         if let Some(error) = failure.filter(|_| self.failure_log.should_log(started_at + elapsed)) {
             tracing::warn!(attempt, %error, "delivery attempt failed");
         }
@@ -486,7 +484,7 @@ impl Engine {
         Ended { finished, step: step.or(ended_sleep), load }
     }
 
-    /// Makes the request, if it may still be sent. Returns `None` if it is a step that was aborted meanwhile.
+    /// Makes the request, if it may still be sent. Fails if it is a step that was aborted meanwhile.
     async fn call_adapter(
         &self,
         claim: &Claim,
@@ -494,34 +492,37 @@ impl Engine {
         connection: Option<ConnectionPermit>,
         payload: Option<Payload>,
         send_deadline: SendDeadline,
-    ) -> Option<AttemptReport> {
+    ) -> Result<AttemptReport, Abort> {
         let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
         let _sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
         // The heartbeat or the message can expire during admission or payload loading. In the latter case a retry would be
         // too late as well, so `after_attempt` expires the message.
         if let Err(reason) = send_deadline.remaining() {
-            return Some(AttemptResult::Aborted(reason.to_string()).into());
+            return Ok(AttemptResult::Aborted(reason.to_string()).into());
         }
         // Only the host itself, under a reserved tenant name, may send to the destination of its notifications. Packs,
         // forwarded webhooks and the send API all pass here, and could otherwise forge one.
         if !tenant.is_reserved() && self.store.messages().notification_destination().as_ref() == Some(destination) {
             let error = format!("destination `{destination}` is reserved for notifications: send this to another");
-            return Some(AttemptResult::invalid(error).into());
+            return Ok(AttemptResult::invalid(error).into());
         }
         if let Some(payload) = &payload
             && lacks_capability(claim, payload.step.as_ref())
         {
-            return Some(AttemptReport::waiting(CAPABILITY_LOST, payload.failed_attempts));
+            return Ok(AttemptReport::waiting(CAPABILITY_LOST, payload.failed_attempts));
         }
         let run = payload.as_ref().filter(|payload| payload.step.is_some()).and_then(|payload| payload.work_item_id);
+        let repetition =
+            claim.route.screen.as_ref().zip(payload.as_ref()).and_then(|(screen, it)| screen.repetition(it));
+        let repetition = repetition.unwrap_or(Repetition::Unsafe);
         let request = claim.route.adapter.attempt(&claim.message, &claim.access, connection, payload, &send_deadline);
-        let Some(run) = run else { return Some(request.await) };
+        let Some(run) = run else { return Ok(request.await) };
         tokio::select! {
             biased;
-            report = request => Some(report),
-            () = self.aborts.wait_for(*id, run, tenant) => {
+            report = request => Ok(report),
+            abort = self.aborts.wait_for(*id, run, tenant, repetition) => {
                 tracing::trace!("an aborted request was dropped in flight");
-                None
+                Err(abort)
             }
         }
     }

@@ -83,6 +83,12 @@ impl Screen {
         self.destination.http().expect("only HTTP destinations have a screen")
     }
 
+    /// Returns whether the request of a step may be sent again.
+    pub(super) fn repetition(&self, payload: &Payload) -> Option<Repetition> {
+        let target = self.target();
+        Some(target.repetition(payload.step.as_ref()?, &payload.body, &target.url))
+    }
+
     /// Describes a request.
     pub(super) fn profile(&self, payload: &Payload) -> Profile {
         let target = self.target();

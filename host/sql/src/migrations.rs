@@ -81,6 +81,14 @@ pub const MIGRATIONS: &[Migration] = &[
         mysql: include_str!("../../../migrations/mysql/0004_step_details.sql"),
         postgres: include_str!("../../../migrations/postgres/0004_step_details.sql"),
     },
+    Migration {
+        version: 5,
+        description: "source rules",
+        compatible_from: 2,
+        sqlite: include_str!("../../../migrations/sqlite/0005_source_rules.sql"),
+        mysql: include_str!("../../../migrations/mysql/0005_source_rules.sql"),
+        postgres: include_str!("../../../migrations/postgres/0005_source_rules.sql"),
+    },
 ];
 
 /// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.

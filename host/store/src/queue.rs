@@ -2,7 +2,7 @@
 //!
 //! An *Event* is the immutable record of a webhook or another input, and a *WorkItem* is the queue row of one execution
 //! of it. WorkItems with the same source or route can share an *ordering lane*, in which they execute one after another
-//! (`lane`, `promotion`).
+//! (`lane`, `promotion`). A run can take the events behind it, or replace the run ahead (`collecting`).
 //!
 //! The main operations have one module for the public types (`enqueue`, `claim`, `finish`) and one for the batched
 //! transaction (`materialize`, `claiming`, `finalize`).
@@ -41,6 +41,7 @@ pub(crate) mod finish;
 pub(crate) mod readings;
 pub(crate) mod tags;
 
+pub(crate) mod collecting;
 pub(crate) mod contention;
 pub(crate) mod handoff;
 pub(crate) mod kinship;

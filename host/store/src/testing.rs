@@ -21,6 +21,7 @@ use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::{self, GenerationNumber};
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::RunRecord;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{Env, ManualClock, SeededEntropy};
@@ -246,6 +247,7 @@ impl Fixture {
             received_at: self.now(),
             ordering: pack::Ordering::Source,
             coalescing: pack::Coalescing::None,
+            source_rules: SourceRules::NONE,
             reused_key: pack::ReusedKey::NewEvent,
             kind: crate::WebhookKind::Provider,
             owner: None,

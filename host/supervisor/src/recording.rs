@@ -229,30 +229,23 @@ impl Recording {
         let connection = self.input.accounts.owner.as_ref().map(|owner| owner.connection.to_string());
         let RunInput { event, attempt, timer, seed, state, settings, reads, was_cancelled, began_at, .. } = self.input;
         let stored = StoredEvent {
-            id: event.id,
-            generation: event.generation,
             attempt,
-            dedup_key: event.dedup_key,
-            content_type: event.content_type,
-            received_at: event.received_at,
             began_at,
             fired_timers,
             timer_id: timer.as_ref().map(|timer| timer.id),
             random_seed: Some(hex(seed.secret)),
             redraws: seed.redraws,
             cancelled: was_cancelled,
+            ..stored_event(&event)
         };
-        let mut headers = header_map(event.headers);
+        let collected = Vec::from_iter(event.collected.iter().map(|event| event_entry(event, &event.body)));
         let mut entry = Entry {
             timer: timer.as_ref().map(|timer| timer.name.clone()),
-            route: Some(event.route.to_string()),
-            source: event.source_key.clone(),
             connection,
             stored: Some(stored),
-            query: headers.remove(QUERY_HEADER).map(|query| query.as_slice().concat()),
-            headers: Some(headers),
+            collected: (timer.is_none() && !collected.is_empty()).then_some(collected),
             responses: (!responses.is_empty()).then_some(responses),
-            ..Entry::with_bytes(timer.as_ref().map_or(&event.body, |timer| &timer.body))
+            ..event_entry(&event, timer.as_ref().map_or(&event.body, |timer| &timer.body))
         };
         if let RecordedReads::Retained(readings) = reads {
             for reading in readings {
@@ -269,6 +262,36 @@ impl Recording {
             scenario: vec![entry],
             ..Scenario::default()
         }
+    }
+}
+
+/// Describes an event with this body, without anything about its run.
+fn event_entry(event: &Event, body: &[u8]) -> Entry {
+    let mut headers = header_map(event.headers.clone());
+    Entry {
+        route: Some(event.route.to_string()),
+        source: event.source_key.clone(),
+        stored: Some(stored_event(event)),
+        query: headers.remove(QUERY_HEADER).map(|query| query.as_slice().concat()),
+        headers: Some(headers),
+        ..Entry::with_bytes(body)
+    }
+}
+
+fn stored_event(event: &Event) -> StoredEvent {
+    StoredEvent {
+        id: event.id,
+        generation: event.generation,
+        attempt: 1,
+        dedup_key: event.dedup_key.clone(),
+        content_type: event.content_type.clone(),
+        received_at: event.received_at,
+        began_at: None,
+        fired_timers: BTreeMap::new(),
+        timer_id: None,
+        random_seed: None,
+        redraws: Vec::new(),
+        cancelled: false,
     }
 }
 

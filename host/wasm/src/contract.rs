@@ -5,6 +5,7 @@
 //! `operation` and `reads` validate it and convert it to the host's types.
 
 use bytes::Bytes;
+use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::header::Header;
 use forebay_core::model::journal::Completion;
@@ -51,6 +52,12 @@ pub struct ReadResponse {
 
 pub(super) fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> types::Event {
     let Invocation { event, attempt, timer, .. } = invocation;
+    // The flow gets the newest event of a batch, with the others in its headers.
+    let batch = if timer.is_none() { event.collected.split_last() } else { None };
+    let earlier = batch.into_iter().flat_map(|(_, between)| std::iter::once(event).chain(between));
+    let event = batch.map_or(event, |(newest, _)| newest);
+    let mut headers = lower_headers(&event.headers);
+    headers.extend(earlier.flat_map(lower_collected));
     // A stored event has only the name of its route. The manifest tells whether that is a schedule, a flow that is
     // started by name, or a webhook's route. A timer has the event of the run that set it, but a body of its own.
     let (trigger, body) = match timer {
@@ -70,11 +77,23 @@ pub(super) fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> ty
         dedup_key: event.lasting_key().to_owned(),
         received_at: event.received_at.as_millis(),
         content_type: event.content_type.clone(),
-        headers: lower_headers(&event.headers),
+        headers,
         body: body.to_vec(),
         attempt,
         trigger,
     }
+}
+
+/// Writes an earlier event of a batch as headers. No request can have a header whose name starts with a colon.
+fn lower_collected(event: &Event) -> impl Iterator<Item = types::Header> {
+    let field = |name: &str, value: &[u8]| types::Header { name: name.to_owned(), value: value.to_vec() };
+    let fields = [
+        field(":received-at", event.received_at.as_millis().to_string().as_bytes()),
+        field(":dedup-key", event.lasting_key().as_bytes()),
+        field(":content-type", event.content_type.as_bytes()),
+        field(":body", &event.body),
+    ];
+    std::iter::once(field(":id", event.id.to_string().as_bytes())).chain(lower_headers(&event.headers)).chain(fields)
 }
 
 fn lower_headers(headers: &[Header]) -> Vec<types::Header> {

@@ -97,7 +97,8 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
     let state = invocation.state.map(<[u8]>::to_vec);
     let readings = lower_readings(readings);
     let values = readings.iter().map(|reading| &reading.value).chain([&state]).flatten();
-    let argument_bytes = (event.body.len() + values.map(Vec::len).sum::<usize>()) as u64;
+    let argument_bytes =
+        (event.body.len().max(invocation.event.body_bytes()) + values.map(Vec::len).sum::<usize>()) as u64;
     let call = async move {
         let result =
             connector.forebay_connector_flow().call_run(&mut *store, &event, state.as_deref(), &readings).await;

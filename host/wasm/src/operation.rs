@@ -20,6 +20,7 @@ use forebay_core::model::names::{DestinationName, RouteName, SignalName};
 use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::record::{CALL_RECORDS_MAX, Reach, RecordCall, RecordRange, RecordWrite, VALUE_BYTES_MAX};
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::step::{
     ChildRun, Operation, ROUTE_SECRET_PLACEHOLDER, Registration, Relation, RequestOptions, Retries, StepRequest,
     StepResponse, TIMEOUT_MAX,
@@ -374,6 +375,10 @@ fn validate_address(steps::Address { name, key }: steps::Address) -> Result<Sign
 
 fn validate_child(child: steps::Child, relation: Relation, manifest: &Manifest) -> Result<Operation, Failure> {
     let steps::Child { flow, input, source_key } = child;
+    let (flow, rules) = match flow.split_once(" {") {
+        Some((name, _)) => (name, Some(&flow[name.len()..])),
+        None => (flow.as_str(), None),
+    };
     let Some(flow) = manifest.flows.iter().find(|declared| declared.as_str() == flow).cloned() else {
         let declared = Vec::from_iter(manifest.flows.iter().map(RouteName::as_str)).join(", ");
         return Err(bad_output(format!("cannot start `{flow:.80}`: add it to the manifest's `flows` [{declared}]")));
@@ -384,7 +389,19 @@ fn validate_child(child: steps::Child, relation: Relation, manifest: &Manifest) 
         )));
     }
     let input = validate_json(input, format_args!("the input for `{flow}`"), manifest)?;
-    Ok(Operation::Child(ChildRun { flow, input, source_key, connection: None, relation }))
+    let rules = rules.map_or(Ok(SourceRules::NONE), |json| validate_rules(json, source_key.as_deref(), relation));
+    let rules = rules.map_err(|problem| bad_output(format!("cannot start `{flow}`: {problem:.200}")))?;
+    Ok(Operation::Child(ChildRun { flow, input, source_key, connection: None, relation, rules }))
+}
+
+fn validate_rules(json: &str, source_key: Option<&str>, relation: Relation) -> Result<SourceRules, String> {
+    let rules: SourceRules = serde_json::from_str(json).map_err(|error| format!("its options are invalid: {error}"))?;
+    match rules.key() {
+        Some(key) if relation != Relation::Detached => {
+            Err(format!("with `{key}`, it may have no result of its own: start it without waiting"))
+        }
+        _ => rules.check(source_key).map_err(|error| error.to_string()),
+    }
 }
 
 fn validate_response(response: types::HttpResponse, manifest: &Manifest) -> Result<StepResponse, Failure> {

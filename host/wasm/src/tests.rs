@@ -111,6 +111,7 @@ fn event(pack: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Event 
         payload_digest: [0; 32],
         identity: [0; 32],
         chain_route: None,
+        collected: Vec::new(),
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(header).collect(),
         body: body.into(),

@@ -16,15 +16,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bindings::forebay::connector::steps::Child;
+use crate::collect::SourceRules;
 use crate::decode::{read_json, read_text};
 use crate::encode::write_json;
 use crate::step::{Scope, Step, StepFuture};
-use crate::{Context, Failure, Successor, Trigger};
+use crate::{Collect, Context, Failure, Successor, Trigger, WhenRunning};
 
 impl Context {
     /// Starts one of the `flows` in `pack.toml` as a child, and returns its run ID without waiting for its end.
     pub fn start(&self, flow: &str, input: &impl Serialize) -> Start<'_> {
-        Start(self.child(flow, input))
+        Start(self.child(flow, input), SourceRules::default())
     }
 
     /// Starts one of the `flows` in `pack.toml` as a child, and returns its [result](Self::set_result).
@@ -105,12 +106,24 @@ impl Context {
 
 /// The future of [`Context::start`].
 #[must_use = "a child is not started unless it is awaited"]
-pub struct Start<'a>(StepFuture<'a, Child>);
+pub struct Start<'a>(StepFuture<'a, Child>, SourceRules);
 
 impl Start<'_> {
     /// Orders the child with the other runs of this source, whose state it shares.
     pub fn source_key(mut self, key: impl Into<String>) -> Self {
         self.0.draft().source_key = Some(key.into());
+        self
+    }
+
+    /// Gives one run the inputs of all children that gather for the flow and the [source key](Self::source_key).
+    pub fn collect(mut self, collect: Collect) -> Self {
+        self.1.collect = Some(collect);
+        self
+    }
+
+    /// Decides what happens while the [source key](Self::source_key) has an unfinished run of the flow.
+    pub fn when_running(mut self, rule: WhenRunning) -> Self {
+        self.1.when_running = Some(rule);
         self
     }
 
@@ -125,7 +138,9 @@ impl Future for Start<'_> {
     type Output = Result<String, Failure>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
-        let (_, response) = ready!(self.0.poll(cx, |child| labelled(Step::Start, child)))?;
+        let rules = self.1;
+        let start = |child: Child| Step::Start(Child { flow: rules.attach_to(child.flow), ..child });
+        let (_, response) = ready!(self.0.poll(cx, |child| labelled(start, child)))?;
         Poll::Ready(read_text("the run ID", None, &response.body).map(String::from))
     }
 }
@@ -174,7 +189,7 @@ impl<T: DeserializeOwned> FusedFuture for Call<'_, T> {
 }
 
 /// Returns the step for a child, and the label by which a failure names that step.
-fn labelled(step: fn(Child) -> Step, child: Child) -> (Step, String) {
+fn labelled(step: impl FnOnce(Child) -> Step, child: Child) -> (Step, String) {
     let label = format!("child `{}`", child.flow);
     (step(child), label)
 }

@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::collect::into_batch;
 use crate::decode::read_json;
 use crate::encode::write_json;
 use crate::host::{self, state_limit};
@@ -23,7 +24,8 @@ use crate::{Destination, Due, Event, Failure, Message, Output, Reading, StateCha
 
 /// The inputs and effects of a flow. Messages, timers and state take effect together, when the flow returns `Ok`.
 pub struct Context {
-    event: Event,
+    /// Never empty.
+    events: Vec<Event>,
     state: Option<Vec<u8>>,
     readings: Vec<Reading>,
     pub(crate) output: RefCell<Output>,
@@ -39,7 +41,7 @@ thread_local! {
 impl Context {
     pub(crate) fn new(event: Event, state: Option<Vec<u8>>, readings: Vec<Reading>) -> Self {
         Self {
-            event,
+            events: into_batch(event),
             state,
             readings,
             output: RefCell::default(),
@@ -74,14 +76,19 @@ impl Context {
         self.output.borrow_mut()
     }
 
-    /// Returns the event.
+    /// Returns the event, or the newest of the [`events`](Self::events).
     pub fn event(&self) -> &Event {
-        &self.event
+        &self.events[self.events.len() - 1]
+    }
+
+    /// Returns all events that the run has [collected](crate::Collect), oldest first. Other runs have one.
+    pub fn events(&self) -> &[Event] {
+        &self.events
     }
 
     /// Returns the name of the timer that triggered this flow, if one did. Its payload is the event's body.
     pub fn timer(&self) -> Option<&str> {
-        match &self.event.trigger {
+        match &self.event().trigger {
             Trigger::Timer(name) => Some(name),
             Trigger::Webhook | Trigger::Schedule | Trigger::Start => None,
         }

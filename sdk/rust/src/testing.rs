@@ -33,9 +33,12 @@ use serde_json::{Value, json};
 pub use self::native::blob;
 pub use self::report::{RunFailure, SentRequest, SentSignal, StartedChild};
 use self::report::{bytes, list, optional_text, text};
+use crate::collect::SourceRules;
 use crate::log::Level;
 use crate::time::millis;
-use crate::{Event, Header, HttpResponse, Output, Signal, StepErrorKind, Successor, Timestamp, Trigger};
+use crate::{
+    Collect, Event, Header, HttpResponse, Output, Signal, StepErrorKind, Successor, Timestamp, Trigger, WhenRunning,
+};
 
 /// The time at which a host's clock begins.
 const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
@@ -85,6 +88,8 @@ pub struct TestHost {
     seen_timers: BTreeSet<usize>,
     /// The connection of the events to come.
     connection: Option<String>,
+    /// The rules of the started flows to come.
+    rules: SourceRules,
 }
 
 impl TestHost {
@@ -101,6 +106,7 @@ impl TestHost {
             latest: 0,
             seen_timers: BTreeSet::new(),
             connection: None,
+            rules: SourceRules::default(),
         }
     }
 
@@ -120,6 +126,34 @@ impl TestHost {
     pub fn connection(mut self, connection: impl Into<String>) -> Self {
         self.connection = Some(connection.into());
         self
+    }
+
+    /// Starts the flows of the [`start_event`]s that follow with `collect`. They need a `source_key`.
+    pub fn collect(mut self, collect: Collect) -> Self {
+        self.rules.collect = Some(collect);
+        self
+    }
+
+    /// Like [`Self::collect`], for `when_running`.
+    pub fn when_running(mut self, rule: WhenRunning) -> Self {
+        self.rules.when_running = Some(rule);
+        self
+    }
+
+    /// Delivers another event just before the next flow starts, or [`after`](Self::after) that, as in a burst.
+    pub fn event(self, event: &Event) -> Self {
+        let command = self.deliver(event);
+        self.with(command)
+    }
+
+    fn deliver(&self, event: &Event) -> Value {
+        let mut entry = entry(event);
+        entry["connection"] = self.connection.clone().into();
+        if event.trigger == Trigger::Start {
+            entry["collect"] = json!(self.rules.collect);
+            entry["when_running"] = json!(self.rules.when_running);
+        }
+        play(entry)
     }
 
     /// Adds a [record](crate::Context::records).
@@ -248,9 +282,7 @@ impl TestHost {
     pub fn flow(&mut self, event: &Event) -> Result<Option<Output>, RunFailure> {
         // A cancellation must follow the event that creates its run.
         let cancellations = Vec::from_iter(self.commands.extract_if(.., |it| it["after"][1]["cancel"].is_object()));
-        let mut entry = entry(event);
-        entry["connection"] = self.connection.clone().into();
-        self.commands.push(play(entry));
+        self.commands.push(self.deliver(event));
         self.commands.extend(cancellations);
         self.exchange();
         // These are the runs that the event has created. A route can split a batched webhook into several.

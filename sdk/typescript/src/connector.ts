@@ -23,7 +23,7 @@ export interface Connector<State = unknown> {
    * Returns the keys, by reader, to fetch in a batch with those of other events. `run` gets the results from
    * `ctx.reading`. Called only if `pack.toml` declares readers.
    */
-  prepare?(ctx: Pick<Context<State>, "event" | "timer" | "state">): Record<string, Key[]>;
+  prepare?(ctx: Pick<Context<State>, "event" | "events" | "timer" | "state">): Record<string, Key[]>;
 
   /** Builds the batch read request for `keys`. */
   encodeRead?(reader: string, keys: string[]): ReadRequest;

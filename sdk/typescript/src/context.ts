@@ -8,6 +8,7 @@
 // that takes over after `continueAs`. A *signal* is an event that starts no flow, but ends a wait.
 
 import { ambient } from "./ambient.js";
+import { type SourceRules, describeRules, takeBatch } from "./collect.js";
 import type { Outcome, Step } from "./contract.js";
 import { Destination, type DestinationOptions } from "./destination.js";
 import { type Due, checkDue } from "./duration.js";
@@ -71,6 +72,9 @@ export interface ChildOptions {
   connection?: string | null;
 }
 
+/** The options of a child that is not awaited. */
+export interface StartOptions extends ChildOptions, SourceRules {}
+
 /** The answer to the request that caused a run. */
 export interface RespondOptions extends Content {
   /** Defaults to 200. */
@@ -122,6 +126,7 @@ export interface Reading {
 
 /** The inputs and effects of a flow. Messages, timers and state take effect together, when the flow returns. */
 export class Context<State = unknown> {
+  /** The event, or the newest of {@link events}. */
   readonly event: Event;
   /** The name of the timer that triggered this flow, if one did. Its payload is the event's body. */
   readonly timer: string | undefined;
@@ -130,14 +135,21 @@ export class Context<State = unknown> {
   readonly #steps: Steps;
   #state: Uint8Array | null;
   readonly #readings: Reading[];
+  #events: Event[] | undefined;
 
   /** @internal */
   constructor(event: Event, timer: string | undefined, state: Uint8Array | null, readings: Reading[], steps: Steps) {
     this.event = event;
+    if (event.headers.at(-1)?.name === ":body") this.#events = takeBatch(event);
     this.timer = timer;
     this.#state = state;
     this.#readings = readings;
     this.#steps = steps;
+  }
+
+  /** All events that the run has collected, oldest first. Without `collect`, that is only {@link event}. */
+  get events(): readonly Event[] {
+    return (this.#events ??= [this.event]);
   }
 
   /** The ID of the connection that the run belongs to, such as `gmail.2`, or `null` for a run of the tenant. */
@@ -198,7 +210,7 @@ export class Context<State = unknown> {
   }
 
   /** Starts one of the pack's `flows` with a JSON input, and returns the ID of its run without waiting for it. */
-  start(flow: string, input?: unknown, options?: ChildOptions): Promise<string> {
+  start(flow: string, input?: unknown, options?: StartOptions): Promise<string> {
     return this.#steps.start(toChild("start", flow, input, options), readRunId, flow);
   }
 
@@ -360,9 +372,11 @@ export class Context<State = unknown> {
   }
 }
 
-function toChild(tag: "start" | "call", flow: string, input: unknown, options: ChildOptions | undefined): Step {
+function toChild(tag: "start" | "call", flow: string, input: unknown, options: StartOptions | undefined): Step {
   const sourceKey = options?.sourceKey === undefined ? null : toKey(options.sourceKey);
-  const val = { flow: toText(flow), input: encodeJson(input, "input"), sourceKey };
+  const rules = options && describeRules(options);
+  const name = rules ? `${toText(flow)} ${JSON.stringify(rules)}` : toText(flow);
+  const val = { flow: name, input: encodeJson(input, "input"), sourceKey };
   return { tag, val, scope: scopeOf(options?.connection) };
 }
 

@@ -10,11 +10,12 @@
 
 export { blobFromJson } from "./blob.js";
 export type { BlobJson } from "./blob.js";
+export type { Collect, SourceRules } from "./collect.js";
 export { config } from "./config.js";
 export { connector } from "./connector.js";
 export type { Connector, Flow, ReadRequest } from "./connector.js";
 export type { Context, Event, Message, MessageOptions, Output, Trigger } from "./context.js";
-export type { Callback, ChildOptions, RespondOptions, Signal, WaitOptions } from "./context.js";
+export type { Callback, ChildOptions, RespondOptions, Signal, StartOptions, WaitOptions } from "./context.js";
 export type { Destination, DestinationOptions, Refusal, Rows, StatementOptions, StepOptions } from "./destination.js";
 export { days, hours, minutes, seconds } from "./duration.js";
 export type { Due } from "./duration.js";

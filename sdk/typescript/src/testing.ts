@@ -7,6 +7,7 @@
  * @module
  */
 
+import { type SourceRules, describeRules } from "./collect.js";
 import type { Event, Output } from "./context.js";
 import type { HostErrorKind } from "./contract.js";
 import { toWholeMillis } from "./duration.js";
@@ -26,8 +27,8 @@ const START = 1_700_000_000_000;
 /** A body and headers, and the time until they arrive on the simulated clock. */
 export type Delayed = Content & { delayMs?: number };
 
-/** An event, and the name or ID of the connection that its run belongs to. */
-export type TestEvent = Event & { connection?: string };
+/** An event, and the name or ID of the connection that its run belongs to. A started flow can have rules. */
+export type TestEvent = Event & SourceRules & { connection?: string };
 
 /**
  * Creates a webhook. Set `route` if the pack has several. For one of its `flows` or schedules, also set `trigger`.
@@ -195,7 +196,10 @@ export class TestHost<State = unknown> {
    */
   async flow(event: TestEvent): Promise<Output> {
     let output: Output = { ignored: true, messages: [], timers: new Map() };
-    for (const run of this.#admit(event)) output = await run.finish();
+    for (const run of this.#admit(event)) {
+      const next = await run.finish();
+      if (output.ignored || !next.note?.startsWith("collected by ")) output = next;
+    }
     this.#takeTimers((run) => run.status === "failed");
     return output;
   }
@@ -237,7 +241,8 @@ export class TestHost<State = unknown> {
   #admit(event: TestEvent): TestRun[] {
     const { trigger, route, sourceKey: source } = event;
     if (trigger === "timer") throw new Error("to run a timer, have a flow set it and call `advance`");
-    const content = { source, connection: event.connection, query: event.header("forebay-query"), ...describe(event) };
+    const query = event.header("forebay-query");
+    const content = { source, connection: event.connection, query, ...describeRules(event), ...describe(event) };
     if (trigger === "schedule") this.#play({ schedule: route, connection: event.connection });
     else this.#play(trigger === "start" ? { flow: route, ...content } : { route: route || undefined, ...content });
     const { runs, submitted } = this.report();

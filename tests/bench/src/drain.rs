@@ -11,6 +11,7 @@ use forebay_core::model::pack::{
     AckResponse, Coalescing, FailedHeadPolicy, GuestLimits, Manifest, Ordering, QueueClassRule, ReusedKey, Route,
 };
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::verification::Verification;
 use forebay_core::model::work_item::WorkState;
 use forebay_executor::service::WorkItemService;
@@ -140,6 +141,7 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
         source_key: None,
         ordering: Ordering::Source,
         coalescing: Coalescing::None,
+        source_rules: SourceRules::NONE,
         failed_head: FailedHeadPolicy::DEFAULT,
         queue_class: QueueClassRule::DEFAULT,
         keep_headers: Vec::new(),

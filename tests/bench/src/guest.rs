@@ -164,6 +164,7 @@ fn event(pack: &PackFile, headers: &[(&str, &str)], body: Vec<u8>) -> Event {
         payload_digest: [0; 32],
         identity: [0; 32],
         chain_route: None,
+        collected: Vec::new(),
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(header).collect(),
         body: body.into(),

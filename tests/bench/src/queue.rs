@@ -14,6 +14,7 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::RunRecord;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::Env;
 use forebay_store::{
@@ -171,6 +172,7 @@ impl Queue {
             received_at: now,
             ordering: Ordering::Source,
             coalescing: Coalescing::None,
+            source_rules: SourceRules::NONE,
             reused_key: ReusedKey::NewEvent,
             kind: forebay_store::WebhookKind::Provider,
             owner: None,

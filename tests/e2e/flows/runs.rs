@@ -9,6 +9,7 @@ mod bounds;
 mod cancellation;
 mod chains;
 mod children;
+mod collecting;
 mod deploys;
 mod drill;
 mod holds;

@@ -23,6 +23,7 @@ use forebay_core::model::message::limits::check_idempotency_key;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Manifest, Schedule};
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
+use forebay_core::model::source_rules::SourceRules;
 use forebay_platform::env::Env;
 use forebay_store::{EnqueueOutcome, ScheduleId, SignalReceiver, Store, Webhook, WebhookKind};
 use forebay_tenants::Tenants;
@@ -291,9 +292,19 @@ fn tick_owner(
 
 impl Parser {
     fn start(&self, json: &[u8]) -> Result<Parsed, ApiError> {
-        let api::StartRun { pack, flow, connection: selector, input, source_key, idempotency_key } =
-            parse_object(json)?;
+        let api::StartRun {
+            pack,
+            flow,
+            connection: selector,
+            input,
+            source_key,
+            collect,
+            when_running,
+            idempotency_key,
+        } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
+        let source_rules = SourceRules::new(collect, when_running).check(source_key.as_ref());
+        let source_rules = source_rules.map_err(|error| ApiError::Unprocessable(error.to_string()))?;
         let mut key = self.scoped_key(idempotency_key)?;
         // A tenant's run always gets a key, because the prefix of the key is what later allows the tenant to cancel it.
         if key.is_none() && self.caller.tenant.is_some() {
@@ -324,7 +335,7 @@ impl Parser {
             return Err(ApiError::Unprocessable(format!("`source_key` must have 1 to {KEY_BYTES_MAX} bytes")));
         }
         let webhook = recipient.start(flow, json_bytes(input), source_key, key.as_deref(), &self.env);
-        Ok(Parsed { webhook, manifest, selector })
+        Ok(Parsed { webhook: Webhook { source_rules, ..webhook }, manifest, selector })
     }
 
     fn signal(&self, json: &[u8]) -> Result<Parsed, ApiError> {
@@ -455,13 +466,19 @@ mod tests {
     #[test]
     fn bad_requests_get_clear_errors() {
         let (parser, long, mut errors) = (parser(), "x".repeat(1_023), String::new());
-        let cases: [(Parse, _); 10] = [
+        let cases: [(Parse, _); 13] = [
             (Parser::start, json!(["jobs", "export"])),
             (Parser::start, json!({"pack": "jobs"})),
             (Parser::start, json!({"pack": "other", "flow": "export"})),
             (Parser::start, json!({"pack": "jobs", "flow": "import"})),
             (Parser::start, json!({"pack": "jobs", "flow": "export", "source_key": ""})),
             (Parser::start, json!({"pack": "jobs", "flow": "export", "idempotency_key": "a b"})),
+            (Parser::start, json!({"pack": "jobs", "flow": "export", "when_running": "skip"})),
+            (Parser::start, json!({"collect": {}})),
+            (
+                Parser::start,
+                json!({"pack": "jobs", "flow": "export", "source_key": "a", "collect": {"max_wait_ms": 0}}),
+            ),
             (Parser::signal, json!({"pack": "jobs", "name": "callback"})),
             (Parser::signal, json!({"pack": "jobs", "name": "go", "key": long})),
             (Parser::signal, json!({"pack": "jobs", "name": "go", "body": long})),
@@ -478,6 +495,9 @@ mod tests {
             404 pack `jobs` has no flow `import`: the `flows` of its manifest are [export, sync]
             422 `source_key` must have 1 to 512 bytes
             422 idempotency key must contain only visible ASCII characters
+            422 `when_running` needs a source key, which says what belongs together: add one
+            400 malformed request body: missing field `max_wait_ms` at line 1 column 13
+            422 `collect.max_wait_ms` must be from 1 ms to seven days
             422 the name `callback` is reserved: send a request to the run's callback URL instead
             422 `key` must have at most 512 bytes
             413 the signal exceeds 1024 bytes: send less, or raise the pack's `limits.response_kib`

@@ -91,6 +91,7 @@ impl Lanes<'_> {
         // tenant is checked here.
         let is_held = match waiting.reason {
             WaitReason::Queued => holds_run,
+            WaitReason::Collecting => is_overdue && holds_run,
             WaitReason::Sleep | WaitReason::Signal | WaitReason::Child => {
                 is_overdue && (holds_run || tenants.postpones_messages(&run.tenant))
             }

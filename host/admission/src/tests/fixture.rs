@@ -12,6 +12,7 @@ use forebay_core::model::pack::{
     AckResponse, Coalescing, FailedHeadPolicy, GuestLimits, Manifest, Ordering, QueueClassRule, ReusedKey, Route,
 };
 use forebay_core::model::queue::{QueueClass, QueueClasses};
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::Verification;
@@ -52,6 +53,7 @@ pub(crate) fn plain_route(path: &str) -> Route {
         source_key: None,
         ordering: Ordering::None,
         coalescing: Coalescing::None,
+        source_rules: SourceRules::NONE,
         failed_head: FailedHeadPolicy::DEFAULT,
         queue_class: QueueClassRule::DEFAULT,
         keep_headers: Vec::new(),

@@ -379,6 +379,8 @@ impl MemoryHost {
             Err(refusal) => return self.end_step(step, Err(refusal)),
         };
         let is_awaited = child.relation == Relation::Awaited;
+        let rules = child.rules;
+        let ancestors = [&parent.family.ancestors[..], &[parent.family.chain]].concat();
         let event = self.child_event(step.0, id, child);
         let index = self.create(RunInput { accounts, ..RunInput::new(event, None) });
         self.runs[root].family.size += 1;
@@ -389,6 +391,8 @@ impl MemoryHost {
         family.caller = is_awaited.then_some(step);
         family.first = first;
         family.is_descendant = true;
+        family.ancestors = ancestors;
+        self.arrive(index, rules);
         if !is_awaited {
             self.end_step(step, Ok(StepResponse::ok(id.to_string())));
         }
@@ -415,6 +419,8 @@ impl MemoryHost {
         self.runs[index].family.first = self.runs[run].family.first;
         self.runs[index].family.is_descendant = self.runs[run].family.is_descendant;
         self.runs[index].family.chain = self.runs[run].family.chain;
+        self.runs[index].family.flow = self.runs[run].family.flow.clone();
+        self.runs[index].family.ancestors = self.runs[run].family.ancestors.clone();
         self.runs[index].progress = self.runs[run].progress.clone();
     }
 
@@ -431,6 +437,7 @@ impl MemoryHost {
             headers: Vec::new(),
             body: child.input,
             received_at: self.now,
+            collected: Vec::new(),
             ..self.runs[parent].rerun.input.event.clone()
         }
     }

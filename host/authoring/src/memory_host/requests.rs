@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::connection::{ConnectionId, ConnectionNumber};
+use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::step::StepError;
@@ -27,6 +28,7 @@ pub(super) struct OpenRequest {
     /// The value of a statement's `:connection`, unless that is the run's owner.
     sql_connection: Option<ConnectionId>,
     attempts: SimulatedRequest,
+    pub(super) is_safe_to_repeat: bool,
 }
 
 /// An attempt that runs on a real database.
@@ -54,7 +56,12 @@ impl MemoryHost {
         let attempts = SimulatedRequest::new(message, repetition).expect("the message belongs to a step");
         self.send(
             step,
-            Box::new(OpenRequest { lane, sql_connection: call.options.sql_connection().cloned(), attempts }),
+            Box::new(OpenRequest {
+                lane,
+                sql_connection: call.options.sql_connection().cloned(),
+                attempts,
+                is_safe_to_repeat: repetition == Repetition::Safe,
+            }),
         );
     }
 

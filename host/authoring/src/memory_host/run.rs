@@ -11,9 +11,11 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Finished, JournalUpdate, Reception, Step, StepEntry};
 use forebay_core::model::lineage::Lineage;
 use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::RouteName;
 use forebay_core::model::progress::Progress;
 use forebay_core::model::run_log::LogSegment;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::step::Operation;
 use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
@@ -32,6 +34,8 @@ pub(crate) struct HostedRun {
     /// The queues in which it must be first before it can begin.
     pub(super) lanes: Vec<OrderingLane>,
     pub(crate) has_begun: bool,
+    /// Its `collect` and `when_running`, until it begins.
+    pub(super) rules: SourceRules,
     /// Whether it is the run of a named timer that was cancelled or replaced before the run began.
     pub(super) is_obsolete: bool,
     pub(crate) journal: Vec<Step>,
@@ -95,6 +99,10 @@ impl JournalSource for Journal<'_> {
 pub(crate) struct Family {
     /// The ID of the first run of its chain.
     pub(crate) chain: WorkItemId,
+    /// The route or flow with which its chain began.
+    pub(super) flow: RouteName,
+    /// The chains from which it descends.
+    pub(super) ancestors: Vec<WorkItemId>,
     /// What it knows of its ancestors, by which a child that is too deep or would deadlock is refused.
     pub(super) lineage: Lineage,
     /// The run whose `size` counts this one: the nearest ancestor that is not a child, or the run itself.
@@ -125,6 +133,7 @@ impl HostedRun {
         now: Timestamp,
     ) -> Self {
         let chain = rerun.input.id;
+        let flow = rerun.input.event.route.clone();
         Self {
             log: BTreeMap::new(),
             tags: Tags::default(),
@@ -135,9 +144,12 @@ impl HostedRun {
             lanes,
             is_obsolete: false,
             has_begun: false,
+            rules: SourceRules::NONE,
             journal: Vec::new(),
             family: Family {
                 chain,
+                flow,
+                ancestors: Vec::new(),
                 lineage: Lineage::root(chain),
                 root: index,
                 size: 0,

@@ -82,6 +82,8 @@ impl FixtureSender {
             connection: entry.connection.clone(),
             input: entry.body.clone(),
             source_key,
+            collect: entry.collect,
+            when_running: entry.when_running,
             idempotency_key: None,
         };
         self.post("/api/v1/runs", &request).await.map(|()| "started".to_owned())

@@ -10,11 +10,13 @@ use clap::Args;
 use forebay_api::{self as api, RunStatus};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
+use forebay_core::model::source_rules::{Collect, WhenRunning};
 use forebay_platform::env::Env;
 use serde_json::value::RawValue;
 
 use super::show::format_waiting;
 use crate::bulk::{Bulk, note};
+use crate::choice::one_of;
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::input::{json_text, read};
@@ -69,6 +71,18 @@ pub(crate) struct StartArguments {
     /// Runs of the pack with the same key execute one at a time, in order
     #[arg(long, value_name = "KEY")]
     source_key: Option<String>,
+    /// Give one run the inputs of the starts with this key, for up to this time
+    #[arg(long = "collect", value_name = "DURATION", value_parser = parse_delay_ms, requires = "source_key")]
+    max_wait_ms: Option<u64>,
+    /// Stop collecting once no start has arrived for this time
+    #[arg(long = "quiet", value_name = "DURATION", value_parser = parse_delay_ms, requires = "max_wait_ms")]
+    quiet_ms: Option<u64>,
+    /// Stop collecting at this many starts; defaults to 100
+    #[arg(long, value_name = "N", requires = "max_wait_ms")]
+    max_events: Option<u32>,
+    /// If the key has an unfinished run of the flow: `wait`, `skip` or `replace`
+    #[arg(long, value_name = "RULE", value_parser = one_of(WhenRunning::ALL), requires = "source_key")]
+    when_running: Option<WhenRunning>,
     /// Wait until the run has ended
     #[arg(long)]
     wait: bool,
@@ -136,10 +150,24 @@ pub(crate) struct CancelArguments {
 }
 
 pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
-    let StartArguments { pack, flow, input, file, source_key, wait, timeout_ms, common } = args;
+    let StartArguments {
+        pack,
+        flow,
+        input,
+        file,
+        source_key,
+        max_wait_ms,
+        quiet_ms,
+        max_events,
+        when_running,
+        wait,
+        timeout_ms,
+        common,
+    } = args;
     let CommonArguments { tenant, connection, idempotency_key, host } = common;
-    let request =
-        api::StartRun { pack, flow, connection, input: json_argument(input, file)?, source_key, idempotency_key };
+    let input = json_argument(input, file)?;
+    let collect = max_wait_ms.map(|max_wait_ms| Collect { quiet_ms, max_wait_ms, max_events });
+    let request = api::StartRun { pack, flow, connection, input, source_key, collect, when_running, idempotency_key };
     let client = Client::new(&host)?;
     let response = client.post_json(Query::new("/api/v1/runs").param("tenant", tenant).as_str(), &request).await?;
     let api::StartedRun { run, duplicate } = response.json()?;
@@ -156,7 +184,12 @@ pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
 }
 
 /// Returns the run once it has ended, or `timeout` has passed. Reports each change of its progress and of its wait.
-async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Result<(ApiResponse, api::Run), CliError> {
+/// If another run collects its input, that one takes its place.
+async fn wait_for_end(
+    client: &Client,
+    mut id: WorkItemId,
+    timeout: Duration,
+) -> Result<(ApiResponse, api::Run), CliError> {
     let clock = Env::system().clock;
     let deadline = clock.monotonic().saturating_add(timeout);
     let mut shown_progress = None;
@@ -166,6 +199,11 @@ async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Res
         let wait_ms = deadline.saturating_sub(clock.monotonic()).min(POLL).as_millis().max(1);
         let response = client.get(&format!("/api/v1/runs/{id}?wait_ms={wait_ms}")).await?;
         let run: api::Run = response.json()?;
+        if let Some(collector) = run.collected_by {
+            note(&format!("collected by {collector}"));
+            id = collector;
+            continue;
+        }
         if let Some(progress) = &run.progress
             && run.progress != shown_progress
         {

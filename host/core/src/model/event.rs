@@ -106,9 +106,16 @@ pub struct Event {
     pub received_at: Timestamp,
     /// Span that admitted the event. Not visible to the guest.
     pub trace: Option<TraceContext>,
+    /// The later events that its run has [collected](super::source_rules), oldest first.
+    pub collected: Vec<Event>,
 }
 
 impl Event {
+    /// Returns the size of its body and those of the events that it has collected.
+    pub fn body_bytes(&self) -> usize {
+        self.body.len() + self.collected.iter().map(|event| event.body.len()).sum::<usize>()
+    }
+
     /// Returns the dedup key as the flow sees it. That stays the same if the Event is created again, after the database
     /// has lost its latest commits.
     ///

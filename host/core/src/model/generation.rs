@@ -120,7 +120,7 @@ impl EntryPoints {
         // The events of such a route are signals, which end the wait of an existing run and start none.
         for route in manifest.routes.iter().filter(|route| route.signal.is_none()) {
             let Route { dedup_key, source_key, event_list, ordering, coalescing, .. } = route;
-            let description = json!({
+            let mut description = json!({
                 "dedup_key": dedup_key.as_ref().map(describe_key),
                 "source_key": source_key.as_ref().map(describe_key),
                 "is_split": event_list.is_some(),
@@ -128,6 +128,9 @@ impl EntryPoints {
                 "coalescing": coalescing,
                 "has_state": has_state,
             });
+            if route.source_rules.collect.is_some() {
+                description["collects"] = true.into();
+            }
             entries.insert(route.path.clone(), json!({"route": description}));
         }
         for schedule in &manifest.schedules {

@@ -210,6 +210,7 @@ mod tests {
             source_key: Some(key.to_owned()),
             connection: None,
             relation: Relation::Awaited,
+            rules: Default::default(),
         }
     }
 

@@ -20,6 +20,7 @@ use super::names::{
     CredentialName, DestinationName, PackName, ReaderName, RouteName, SecretName, SignalName, TenantName, TypePattern,
 };
 use super::queue::{QueueClass, QueueClasses};
+use super::source_rules::SourceRules;
 use super::sql::StatementSpec;
 use super::step::Retries;
 use super::step::StepResponse;
@@ -409,6 +410,8 @@ pub struct Route {
     pub ordering: Ordering,
     /// Whether later events of a source supersede earlier ones.
     pub coalescing: Coalescing,
+    /// Its `collect` and `when_running`.
+    pub source_rules: SourceRules,
     /// Whether a failed run blocks the later runs of its ordering lane.
     pub failed_head: FailedHeadPolicy,
     /// Rule that assigns each event a queue class.

@@ -18,13 +18,13 @@ use super::destination::StepTimeouts;
 use super::header::Header;
 use super::names::{DestinationName, RouteName, SecretName};
 use super::signal::SignalAddress;
+use super::source_rules::SourceRules;
 use super::time::Due;
 use super::url::{self, HostPattern};
 use crate::named_enum;
 
 /// What a step does. It has been validated against the manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "most operations are requests")]
 pub enum Operation {
     /// Sends an HTTP request.
     Request(StepRequest),
@@ -77,6 +77,9 @@ pub struct ChildRun {
     pub connection: Option<Box<str>>,
     /// What it is to the run that starts it.
     pub relation: Relation,
+    /// Its `collect` and `when_running`. They apply once, when the step is stored, so a journal neither keeps nor
+    /// compares them.
+    pub rules: SourceRules,
 }
 
 /// What a [`ChildRun`] is to the run that starts it.
@@ -716,6 +719,7 @@ mod tests {
                 source_key: Some(source.to_owned()),
                 connection: None,
                 relation,
+                rules: Default::default(),
             })
         };
         assert_parts_matter(|[name, key, body]| {

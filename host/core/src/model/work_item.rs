@@ -65,7 +65,7 @@ pub enum WorkState {
     Blocked,
     /// Claimed, under a lease.
     Processing,
-    /// Suspended until its steps finish. Keeps its place in its lanes, but has no lease.
+    /// Suspended until its steps finish, or its batch has gathered. Keeps its place in its lanes, but has no lease.
     Waiting,
     /// Ended without a failure, for the reason that its [`Conclusion`] gives.
     Done,

@@ -277,6 +277,7 @@ fn child(relation: Relation) -> Operation {
         source_key: None,
         connection: None,
         relation,
+        rules: Default::default(),
     })
 }
 

@@ -1,6 +1,7 @@
 //! Steps whose flows limit their retries, or abort them.
 
 use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Cursor, Effect, JournalUpdate, Origin, StepContext};
 use forebay_core::model::keys::RunKeys;
@@ -185,7 +186,8 @@ async fn abort_wakes_its_attempt_at_the_first_poll() {
             tokio::task::yield_now().await;
             tokio::time::advance(Duration::from_millis(150)).await;
         };
-        without_timers(futures_util::future::join(aborts.wait_for(id, run, &tenant()), one_poll)).await;
+        without_timers(futures_util::future::join(aborts.wait_for(id, run, &tenant(), Repetition::Unsafe), one_poll))
+            .await;
         // The poller ends, so that the next attempt has to start another.
         env::sleep(Duration::from_secs(1)).await;
     }

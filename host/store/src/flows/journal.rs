@@ -29,6 +29,7 @@ use forebay_core::model::message::NewMessage;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::SignalAddress;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::step::{
     ChildRun, Operation, Relation, RequestOptions, StepError, StepKind, StepRequest, StepResponse,
 };
@@ -683,7 +684,14 @@ fn decode_child(row: &Row, relation: Relation) -> Result<Operation, SqlError> {
     let input = row.get("request_body")?;
     let connection =
         row.get::<Option<RequestOptions>>("request_options")?.and_then(|options| options.connection?.selector);
-    Ok(Operation::Child(ChildRun { flow, input, source_key: row.get("path")?, connection, relation }))
+    Ok(Operation::Child(ChildRun {
+        flow,
+        input,
+        source_key: row.get("path")?,
+        connection,
+        relation,
+        rules: SourceRules::NONE,
+    }))
 }
 
 /// Decodes what a step does. All kinds share the columns of a request, so the meaning of `target`, `path` and

@@ -57,7 +57,8 @@ pub(crate) const OUTSTANDING: &str = "
 /// A resumed flow continues the same attempt, so this takes back the increment that the next claim will make.
 pub(crate) const WAKE: &str = "
     UPDATE work_item {index:work_item_id}
-    SET state = :state, attempt = attempt - :refund, woken = :woken, journal_bytes = journal_bytes + :bytes
+    SET state = :state, attempt = greatest(attempt - :refund, 0), woken = :woken,
+    journal_bytes = journal_bytes + :bytes
     FROM {batch} WHERE id = :id AND state = :old_state";
 
 pub(crate) const NEXT_WAKE: &str = "SELECT wake_at FROM work_item WHERE wake_at IS NOT NULL ORDER BY wake_at LIMIT 1";

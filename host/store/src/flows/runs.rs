@@ -35,6 +35,7 @@ use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::record::RecordCall;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_sql::{SqlError, columns, corrupt, query, row_struct};
@@ -54,7 +55,7 @@ use crate::handles::Runs;
 use crate::queue::contention::OnBusy;
 use crate::queue::enqueue::EncodedWebhook;
 use crate::queue::kinship::Relative;
-use crate::queue::materialize;
+use crate::queue::{collecting, materialize};
 use crate::{NewEvent, StoreError, Webhook, WebhookKind};
 
 /// `source_key` is used to refuse a child that would queue behind the run that waits for it, and so could never start.
@@ -126,7 +127,7 @@ impl Runs<'_> {
 /// Successors are looked up after their predecessors are locked, so that a run cannot escape by continuing meanwhile.
 pub(crate) async fn cancel_chains(
     tx: &mut Transaction<'_>,
-    mut ids: Vec<WorkItemId>,
+    ids: Vec<WorkItemId>,
     mode: CancelMode,
     now: Timestamp,
 ) -> Result<Vec<CancelRunOutcome>, SqlError> {
@@ -135,6 +136,16 @@ pub(crate) async fn cancel_chains(
     if tx.effects.steps.iter().any(|(_, effect)| matches!(effect, Effect::Child { .. })) {
         apply(tx).await?;
     }
+    cancel_stored_chains(tx, ids, mode, now).await
+}
+
+/// Like [`cancel_chains`], once the transaction has no children or successors left to create.
+async fn cancel_stored_chains(
+    tx: &mut Transaction<'_>,
+    mut ids: Vec<WorkItemId>,
+    mode: CancelMode,
+    now: Timestamp,
+) -> Result<Vec<CancelRunOutcome>, SqlError> {
     let mut outcomes = cancel::apply(tx, ids.clone(), mode, now).await?;
     while children::follow_chains(tx, &mut ids).await? {
         outcomes = cancel::apply(tx, ids.clone(), mode, now).await?;
@@ -171,6 +182,10 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     // This collects the addresses that get a signal or a wait. They are matched once, at the end.
     let mut rendezvous = Rendezvous::default();
     apply_steps(tx, &mut rendezvous, now).await?;
+    let replaced = collecting::settle(tx, now).await?;
+    if !replaced.is_empty() {
+        Box::pin(cancel_stored_chains(tx, replaced, CancelMode::Compensate, now)).await?;
+    }
     end_runs(tx, now).await?;
     // Cancellations of descendants are queued among the wind-downs, but are carried out by `descendants`.
     let families = descendants::take_cancellations(tx);
@@ -334,6 +349,7 @@ impl RunEvent<'_> {
                 received_at: now,
                 ordering: if is_ordered { Ordering::Source } else { Ordering::None },
                 coalescing: Coalescing::None,
+                source_rules: SourceRules::NONE,
                 reused_key: ReusedKey::Variant,
                 kind: self.kind,
                 owner: self.owner,

@@ -61,6 +61,7 @@ for_each_range! {
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
         source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
+    source_rules IS NOT NULL AS has_rules,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -76,6 +77,7 @@ pub(crate) const READY_OF_TENANT: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
         source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
+    source_rules IS NOT NULL AS has_rules,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -89,6 +91,7 @@ pub(crate) const EXPIRED: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
         source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
+    source_rules IS NOT NULL AS has_rules,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -102,6 +105,7 @@ pub(crate) const BY_ID: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
         source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
+    source_rules IS NOT NULL AS has_rules,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item
@@ -208,6 +212,8 @@ row_struct! {
         pub(crate) accounts: AccountStamp,
         /// Whether its generation is no longer the active one, and the pack moves unstarted runs to that.
         pub(crate) is_outdated: bool,
+        /// Whether it has a `collect` or `when_running`, and has not started (see `collecting`).
+        pub(super) has_rules: bool,
         pub(crate) journal_bytes: u64,
         pub(crate) cancellation: Cancellation,
         /// Whether it is a mirror. The claim must then win the Event first (see `compat`).

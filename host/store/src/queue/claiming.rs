@@ -27,7 +27,7 @@ use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, LeaseGrant, lease_expired, scop
 use super::compat::ownership;
 use super::fairness::ReadyPages;
 use super::ordinal::is_replay;
-use super::{crashes, postponements, rebind};
+use super::{collecting, crashes, postponements, rebind};
 use crate::commit::transaction::{Results, Scope, Transaction};
 
 /// Maximum number of due rows made ready per range and claim. Exceeds the claim size, so that this keeps up when
@@ -70,6 +70,8 @@ pub(crate) async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Re
     let candidates = postponements::apply(tx, candidates).await?;
     let candidates = rebind::before_claim(tx, candidates, request.now).await?;
     let candidates = crashes::isolate(tx, candidates, grant).await?;
+    // A run that collects events gets its batch now, or waits for more.
+    let candidates = collecting::before_claim(tx, candidates, request.now).await?;
     acquire(tx, grant, candidates).await
 }
 

@@ -16,6 +16,7 @@ use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::SignalAddress;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
@@ -50,6 +51,8 @@ pub struct Webhook {
     pub ordering: Ordering,
     /// Whether later events of a source supersede earlier ones that are still waiting.
     pub coalescing: Coalescing,
+    /// The `collect` and `when_running` of its runs. They need source ordering, and exclude coalescing.
+    pub source_rules: SourceRules,
     /// Policy for an event that has a known key but a different payload.
     pub reused_key: ReusedKey,
     /// What its events are.

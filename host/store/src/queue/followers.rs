@@ -26,7 +26,7 @@ use crate::handles::Work;
 pub(crate) const IN_ROUTE_LANE: &str = "
     SELECT waiting_route AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
         attempt, failures, origin, seed_key, accounts, route_lane_id, source_lane_id,
-        coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
+        coalesces IS NULL AND source_rules IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_route} WHERE waiting_route = :lane_id AND work_type IN ({any_work_type})
     ORDER BY lane_ordinal LIMIT :limit {union_all}";
@@ -36,7 +36,7 @@ pub(crate) const IN_ROUTE_LANE: &str = "
 pub(crate) const IN_SOURCE_LANE: &str = "
     SELECT waiting_source AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
         attempt, failures, origin, seed_key, accounts, route_lane_id, source_lane_id,
-        coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
+        coalesces IS NULL AND source_rules IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_source} WHERE waiting_source = :lane_id AND work_type IN ({any_work_type})
     ORDER BY lane_ordinal LIMIT :limit {union_all}";
@@ -70,6 +70,7 @@ row_struct! {
         lanes: LaneIds,
         /// Whether it can be part of a streak. These cannot:
         /// - An item that `coalesces`, because a later event of its source may replace it.
+        /// - An item with `source_rules`, which only a claim applies.
         /// - A mirror. Only a claim decides which side runs it.
         /// - An item that already has steps, because a follower is executed without loading a journal.
         is_eligible: bool,

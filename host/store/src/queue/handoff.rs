@@ -58,7 +58,7 @@ pub(crate) const WAITING: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, {ready} AS state,
         lane_ordinal AS sort_key, run_after, created_at, epoch, attempt, failures, journal_bytes, cancellation,
         mirror AS is_mirror, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
-        route_lane_id, source_lane_id, NULL AS distance_to_tail, coalesces
+        route_lane_id, source_lane_id, NULL AS distance_to_tail, coalesces, source_rules IS NOT NULL AS has_rules
     FROM work_item WHERE waiting_source = :lane_id AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64";
 
 /// Like [`WAITING`], but selects only the ordinals of a route lane.

@@ -15,16 +15,18 @@
 //! During a cutover, a pack takes over from legacy workers. The pack's *mode* then says whether a new Event is
 //! *offered* to them (copied into their table), gets a WorkItem, or both. Outside a cutover it only gets a WorkItem.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::pack::Ordering;
 use forebay_core::model::signal::SignalAddress;
+use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Query, ReadBatch, SqlError, query};
 
+use super::collecting;
 use super::compat::intake::Offers;
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::create::{EventOrdering, NewRun, Origin, create_runs};
@@ -57,6 +59,8 @@ struct Plan<'a> {
     duplicates: Duplicates,
     offers: Offers,
     work_items: Vec<NewRun>,
+    /// Those of them that have rules.
+    ruled: Vec<collecting::Arrival>,
     /// The inserts of the WorkItems of signals.
     signals: Vec<Query>,
 }
@@ -117,6 +121,9 @@ pub(crate) async fn apply(
     let lane_keys: Vec<Vec<LaneKey>> = group.iter().copied().map(lane_keys).collect();
     // If all webhooks need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
+    let ruled = webhooks.iter().zip(&lane_keys).filter(|(webhook, _)| webhook.source_rules != SourceRules::NONE);
+    let ruled = BTreeSet::from_iter(ruled.flat_map(|(_, keys)| keys));
+    collecting::lock_heads(tx, ruled).await?;
     let Lookup { mut owners, mut lanes, offers, usage } = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
     let refused = over_quota(tx, group, &owners, usage).await?;
 
@@ -293,6 +300,10 @@ impl<'a> Plan<'a> {
                 let accounts = encoded.accounts.clone().unwrap_or_else(|| encoded.webhook.owner_stamp());
                 let accounts = accounts.completed(tx.authority.accounts(&encoded.webhook.tenant));
                 let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()), accounts);
+                let rules = encoded.webhook.source_rules;
+                if rules != SourceRules::NONE && item.ordering.source_key.is_some() && !mode.offers_to_legacy() {
+                    self.ruled.push(collecting::Arrival { event_ordinal: owner.ordinal, rules, at: item.created_at });
+                }
                 match encoded.webhook.signal_address(arrival.event) {
                     Some(address) => self.signals.push(item.insert_signal(tx, address, encoded)),
                     None => self.work_items.push(item),
@@ -326,7 +337,9 @@ impl<'a> Plan<'a> {
         self.offers.store(&mut tx.connection);
         tx.connection.buffer(self.signals);
         self.duplicates.store(tx).await?;
-        create_runs(tx, lanes, self.work_items).await
+        create_runs(tx, lanes, self.work_items).await?;
+        collecting::arrive(tx, self.ruled);
+        Ok(())
     }
 }
 

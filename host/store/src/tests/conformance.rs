@@ -16,6 +16,7 @@ mod claiming;
 mod classes;
 mod clock_jumps;
 mod coalescing;
+mod collecting;
 mod compat;
 mod connections;
 mod costs;

@@ -14,6 +14,7 @@ use forebay_core::model::pack::{
 };
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
+use forebay_core::model::source_rules::{Collect, InvalidRules, SourceRules, WhenRunning};
 use forebay_core::model::verification::Verification;
 use forebay_toml_schema::section;
 use http::HeaderName;
@@ -69,10 +70,14 @@ pub(super) struct RawRoute {
     header_aliases: Option<BTreeMap<String, Parsed<HeaderName>>>,
     /// Identifies the object that an event is about.
     source_key: Option<RawKey>,
-    /// Which events are processed in order. Defaults to `none`.
+    /// Which events are processed in order. Defaults to `source` with `collect` or `when_running`, and else to `none`.
     ordering: Option<Ordering>,
     /// How pending events of one source are combined. Defaults to `none`.
     coalescing: Option<Coalescing>,
+    /// Gives one run all the events that have gathered for a source key.
+    collect: Option<Collect>,
+    /// What an event does while its source key has an unfinished run of this route. Defaults to `wait`.
+    when_running: Option<WhenRunning>,
     /// Whether a failed event blocks the events behind it.
     failed_head: Option<RawFailedHead>,
     /// Priority within the pack: fixed, or selected by a value in the request.
@@ -199,6 +204,7 @@ struct QueueRules {
 impl RawRoute {
     pub(super) fn check(mut self) -> Result<Route, Invalid> {
         self.check_signal()?;
+        let source_rules = self.check_source_rules()?;
         let QueueRules { ordering, coalescing, failed_head } = self.check_ordering()?;
         self.check_registered()?;
         let app = self.check_app()?;
@@ -235,6 +241,7 @@ impl RawRoute {
             verification,
             ordering,
             coalescing,
+            source_rules,
             failed_head,
         };
         check_secrets(&route)?;
@@ -306,9 +313,24 @@ impl RawRoute {
             ("ordering", self.ordering.is_some_and(|ordering| ordering != Ordering::None)),
             ("coalescing", self.coalescing.is_some_and(|coalescing| coalescing != Coalescing::None)),
             ("failed_head", self.failed_head.is_some()),
+            ("collect", self.collect.is_some()),
+            ("when_running", self.when_running.is_some()),
             ("queue_class", self.queue_class.is_some()),
         ];
         forbid(&queue_keys, "has no effect on a signal, which starts no flow and is not queued: remove it")
+    }
+
+    /// Checks `collect` and `when_running`, which order the route by source.
+    fn check_source_rules(&mut self) -> Result<SourceRules, Invalid> {
+        let rules = SourceRules::new(self.collect, self.when_running);
+        let Some(key) = rules.key().or(self.when_running.map(|_| "when_running")) else { return Ok(rules) };
+        if self.coalescing.is_some_and(|coalescing| coalescing != Coalescing::None) {
+            return invalid(key, "cannot be combined with `coalescing`: remove one");
+        }
+        if *self.ordering.get_or_insert(Ordering::Source) != Ordering::Source {
+            return invalid("ordering", format!("must be `source` with `{key}`: remove it"));
+        }
+        rules.check(self.source_key.as_ref()).or_else(|InvalidRules { key, reason }| invalid(key, reason))
     }
 
     /// Checks that the keys on ordering and coalescing fit together.
@@ -354,6 +376,9 @@ fn check_flow_response(route: &Route) -> Result<(), Invalid> {
         Route { response: AckResponse::Receipt | AckResponse::Constant(_), .. } => return Ok(()),
         Route { signal: Some(_), .. } => "a `signal` starts no flow",
         Route { event_list: Some(_), .. } => "an `event_list` starts several flows for one request",
+        Route { source_rules, .. } if *source_rules != SourceRules::NONE => {
+            "`collect` and `when_running` can leave a request without a flow of its own"
+        }
         Route { coalescing: Coalescing::None, .. } => return Ok(()),
         Route { .. } => "`coalescing` can skip the flow of a request",
     };

@@ -43,6 +43,28 @@ fn empty(status: u16) -> StepResponse {
 }
 
 #[test]
+fn collect_and_when_running_order_a_route_by_source() {
+    let keyed = "verify = 'plain'\ndedup_key = 'body'\nsource_key = { pointer = '/id' }";
+    let route = valid_route(&format!("{keyed}\ncollect = {{ max_wait_ms = 9 }}\nwhen_running = 'skip'"));
+    assert_eq!((route.ordering, route.source_rules.when_running.as_str()), (Ordering::Source, "skip"));
+    let mut errors = String::new();
+    for keys in [
+        "verify = 'plain'\ndedup_key = 'body'\nwhen_running = 'skip'".to_owned(),
+        format!("{keyed}\ncollect = {{ quiet_ms = 9 }}"),
+        format!("{keyed}\ncollect = {{ quiet_ms = 9, max_wait_ms = 8 }}"),
+        format!("{keyed}\nwhen_running = 'restart'"),
+        format!("{keyed}\nwhen_running = 'skip'\nordering = 'route'"),
+        format!("{keyed}\nwhen_running = 'skip'\ncoalescing = 'latest_by_source'"),
+        format!("{keyed}\nwhen_running = 'skip'\nsignal = 'go'"),
+        format!("{keyed}\nwhen_running = 'replace'\nresponse = {{ flow = {{}} }}"),
+    ] {
+        let error = parse_manifest(&format!("{PREAMBLE}[[routes]]\npath = 'a'\n{keys}")).unwrap_err();
+        errors += &(error.to_string() + "\n");
+    }
+    expect![[""]].assert_eq(&errors);
+}
+
+#[test]
 fn schema_is_up_to_date() {
     expect_file!["../../../../docs/reference/pack.schema.json"].assert_eq(&format!("{:#}\n", *MANIFEST_SCHEMA));
 }

@@ -175,6 +175,7 @@ fn successor_is_validated_and_keeps_the_source() {
         source_key,
         connection: None,
         relation: Relation::Successor,
+        rules: Default::default(),
     };
     assert_eq!(take(output("next", "2")), Ok(Some(Operation::Child(child))));
     for (output, expected) in [

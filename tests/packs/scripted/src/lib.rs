@@ -14,6 +14,7 @@
 //! | `{"wait_callback": {"timeout_ms"?: MS, "header"?: NAME}}`, for the latest URL | `signal BODY`, or `timeout` |
 //! | `{"signal": {"name": "n", "key": "k", "body"?: JSON}}` | `sent` |
 //! | `{"start": {"ops"?: [OP, ..], "source_key"?: KEY, "connection"?: NAME, "flow"?: "child"}}` | `started RUN_ID` |
+//! | The same, with `"collect": {"max_wait_ms": MS, "max_events": N}` or `"when_running": "replace"` | |
 //! | `{"child": ..}`, which is like `start` but waits | `result JSON` |
 //! | `{"get_records": [KEY, ..]}` | `records KEY=JSON ..` |
 //! | `{"list_records": {"prefix"?: "", "after"?: KEY, "limit"?: 1000}}` | The same, and `next KEY` if there are more |
@@ -66,6 +67,7 @@
 //! | `"blob_id"` | `id ID` |
 //! | `{"secure_bytes": N}` | `bytes HEX` |
 //! | `"connection"` | The word and the ID of the run's connection, or `none` |
+//! | `"events"` | The word, and the field `n` of each event of the batch |
 //! | `"now"` | `now UNIX_MS` |
 //!
 //! `{"result": JSON}` sets the run's result, and `"return_results"` sets it to the results so far.
@@ -80,8 +82,8 @@ use std::time::Duration;
 use forebay_sdk::future::{self, FutureExt, LocalBoxFuture};
 use forebay_sdk::stream::{self, StreamExt, TryStreamExt};
 use forebay_sdk::{
-    Blob, Body, Callback, Connector, Context, Failure, Header, HttpResponse, Message, Multipart, Record, StepErrorKind,
-    Timestamp, Trigger, Wait, clock, config, log, random, try_join_all,
+    Blob, Body, Callback, Collect, Connector, Context, Failure, Header, HttpResponse, Message, Multipart, Record,
+    StepErrorKind, Timestamp, Trigger, Wait, WhenRunning, clock, config, log, random, try_join_all,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -171,6 +173,7 @@ enum Op {
     },
     Respond(Answer),
     Connection,
+    Events,
     Now,
     ReadBlob(Range),
     HashBlob(Range),
@@ -226,6 +229,14 @@ struct Child {
     ops: Option<Value>,
     source_key: Option<String>,
     connection: Option<String>,
+    collect: Option<Batch>,
+    when_running: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Batch {
+    max_wait_ms: u64,
+    max_events: u32,
 }
 
 #[derive(Default, Deserialize)]
@@ -462,6 +473,13 @@ impl Scope<'_, '_> {
             Op::Start(child) => {
                 let start = ctx.start(child.flow(), &self.input(child)?);
                 let start = child.connection.iter().fold(start, |start, name| start.connection(name));
+                let start = child.collect.iter().fold(start, |start, batch| {
+                    start.collect(
+                        Collect::max_wait(Duration::from_millis(batch.max_wait_ms)).max_events(batch.max_events),
+                    )
+                });
+                let is_replacing = child.when_running.as_deref() == Some("replace");
+                let start = if is_replacing { start.when_running(WhenRunning::Replace) } else { start };
                 let id = child.source_key.iter().fold(start, |start, key| start.source_key(key)).await?;
                 results.push(format!("started {id}"));
             }
@@ -496,6 +514,13 @@ impl Scope<'_, '_> {
                 results.push("written".to_owned());
             }
             Op::Connection => results.push(format!("connection {}", ctx.connection().as_deref().unwrap_or("none"))),
+            Op::Events => {
+                let mut result = "events".to_owned();
+                for event in ctx.events() {
+                    result = format!("{result} {}", event.json::<Value>()?["n"]);
+                }
+                results.push(result);
+            }
             Op::Now => results.push(format!("now {}", clock::now().as_millis())),
             Op::Respond(Answer { status, headers, body, detached }) => {
                 let headers = headers.iter().map(|(name, value)| Header::new(name, value)).collect();
@@ -737,7 +762,7 @@ fn state(ctx: &Context) -> Result<String, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use forebay_sdk::testing::{RunFailure, TestHost, event};
+    use forebay_sdk::testing::{RunFailure, TestHost, event, start_event};
 
     use super::*;
 
@@ -766,6 +791,20 @@ mod tests {
             let requests = Value::from_iter(host.requests().iter().map(|request| request.path.as_str()));
             assert_eq!((&requests, &result), (&scenario["requests"], &scenario["result"]), "{name}");
         }
+    }
+
+    #[test]
+    fn burst_is_collected_and_replaced() {
+        const SECOND: Duration = Duration::from_secs(1);
+        let message = |n: u32| forebay_sdk::Event {
+            source_key: Some("k".to_owned()),
+            ..start_event("child", &json!({ "n": n, "ops": ["events", {"sleep": 60_000}] }))
+        };
+        let host = TestHost::new().collect(Collect::max_wait(SECOND * 30).quiet(SECOND * 2));
+        let mut host = host.when_running(WhenRunning::Replace).event(&message(2)).after(SECOND);
+        assert_eq!(host.flow(&message(1)).unwrap().unwrap().note.unwrap(), r#"["events 1 2","slept"]"#);
+        assert_eq!(host.elapsed(), SECOND * 63);
+        assert!(host.event(&message(4)).after(SECOND * 9).flow(&message(3)).unwrap_err().is_cancelled());
     }
 
     #[test]

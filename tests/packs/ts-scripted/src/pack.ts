@@ -32,6 +32,8 @@ interface Child {
   flow?: string;
   ops?: Op[];
   source_key?: string;
+  collect?: { max_wait_ms: number; max_events: number };
+  when_running?: "replace";
 }
 
 /** The name of an operation, or an object with the name as its only key. A branch may also be a bare `Call`. */
@@ -132,6 +134,8 @@ const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
     });
     return ctx.records.write(changes).then(() => results.push("written"));
   },
+  events: ({ ctx, results }) =>
+    results.push(`events ${ctx.events.map((event) => `${event.json<{ n?: number }>().n ?? null}`).join(" ")}`),
   now: ({ results }) => results.push(`now ${Date.now()}`),
   respond({ ctx, results }, { status, headers, body = "", detached }) {
     const stored = ctx.respond({ status, headers, body: body.replaceAll("{last}", () => lastBody(results)) });
@@ -262,8 +266,9 @@ function addRecords({ run, results }: Scope, records: StoredRecord[]): void {
   results.push(["records", ...records.map(({ key, value }) => `${key}=${JSON.stringify(value)}`)].join(" "));
 }
 
-function childArguments(ctx: Context, { flow = "child", ops, source_key }: Child) {
-  return [flow, ops ? { ops } : ctx.event.json(), { sourceKey: source_key }] as const;
+function childArguments(ctx: Context, { flow = "child", ops, source_key, collect: batch, when_running }: Child) {
+  const collect = batch && { maxWait: batch.max_wait_ms, maxEvents: batch.max_events };
+  return [flow, ops ? { ops } : ctx.event.json(), { sourceKey: source_key, collect, whenRunning: when_running }] as const;
 }
 
 const describeError = ({ code }: StepError) => `error ${String(code).replace("-", "_")}`;

@@ -20,6 +20,7 @@ const REASONS = {
   earlier_run: [() => "Queued behind an earlier run", NEXT_ATTEMPT, "info"],
   // All work is stopped, as after a restore, or the tenant is not active, has lost the pack or is far over its quota.
   hold: [() => "On hold, for the whole host or for this tenant", NEXT_ATTEMPT, "warn"],
+  collecting: [() => "Collecting events", "starts unless more arrive", "info"],
   sleep: [() => "Sleeping", "wakes up", "info"],
   signal: [
     (target) => `Waiting for ${target === CALLBACK ? "the callback" : `the signal ${target}`}`,

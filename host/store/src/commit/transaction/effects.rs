@@ -4,12 +4,13 @@
 //! Requests only record such *effects* here. `flows::runs` carries them out afterwards, for the whole group at once.
 //! One kind is a *wind-down*: ending the steps that are still outstanding when their run ends or is cancelled.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::Effect;
 use forebay_core::model::names::{CredentialName, SignalName, TenantName};
+use forebay_core::model::source_rules::WhenRunning;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
 use forebay_sql::{SqlError, Value, columns, corrupt, query};
@@ -29,6 +30,8 @@ pub(crate) struct Effects {
     /// For each run that has a step on its pack's stored records, the apps that the pack uses. The step is refused if
     /// the tenant has since replaced the account under which the run began.
     pub(crate) pack_apps: HashMap<WorkItemId, Vec<CredentialName>>,
+    /// The new runs that have a `collect` or `when_running`, by ordinal.
+    pub(crate) arrivals: BTreeMap<i64, WhenRunning>,
     /// Signals whose Events have been inserted.
     pub(crate) signals: Vec<NewSignal>,
     /// Locked runs that have just ended, and that may have a parent or outstanding steps.

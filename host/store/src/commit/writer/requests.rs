@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::rate_limit::BlockReply;
+use forebay_core::model::source_rules::WhenRunning;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_sql::SqlError;
 use forebay_sql::witness::LiveWitness;
@@ -228,6 +229,10 @@ impl Request {
             // A signal is a webhook that ends a run's wait, so it continues existing work. It must also see the latest
             // waits, which the snapshot of an intake transaction may not have.
             Self::Enqueue(attempt, _) if matches!(attempt.request.webhook.kind, WebhookKind::Signal(..)) => {
+                WriteClass::Finish
+            }
+            // So must a webhook that is skipped for an earlier run, or cancels it.
+            Self::Enqueue(attempt, _) if attempt.request.webhook.source_rules.when_running != WhenRunning::Wait => {
                 WriteClass::Finish
             }
             Self::Enqueue(..) | Self::Send(..) => WriteClass::Intake,

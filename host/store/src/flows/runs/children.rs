@@ -129,6 +129,7 @@ impl NewChild<'_> {
         };
         let mut event = event.encode(now);
         event.cause = Some(origin);
+        event.webhook.source_rules = self.child.rules;
         event
     }
 }

@@ -91,6 +91,13 @@ const ABORTED: &str = "
     {join} step {index:PRIMARY} ON step.work_item_id = wind_down.work_item_id AND step.number = wind_down.end_step - 1
     WHERE cause = :cause";
 
+/// Selects the unfinished requests that runs had started when a later run replaced them, except for compensations.
+const REPLACED: &str = "
+    SELECT step.message_id
+    FROM wind_down {join} work_item {index:work_item_id} ON work_item.id = wind_down.work_item_id
+    {join} step {index:PRIMARY} ON step.work_item_id = wind_down.work_item_id
+    WHERE cause = :cause AND work_item.superseded_by IS NOT NULL AND step.kind = {step_request}
+    AND step.finished_at IS NULL AND step.is_shielded = 0";
 const RUNS: &str = "SELECT work_item_id FROM wind_down WHERE cause = :cause";
 
 from_row!(|row| WindDown { run: row.get("work_item_id")?, cause, next_step, end_step, has_skipped });
@@ -143,6 +150,15 @@ impl Runs<'_> {
     /// A [read error](StoreError#reads).
     pub async fn aborted_requests(self) -> Result<Vec<MessageId>, StoreError> {
         self.store.query_all(query!(ABORTED, cause = Ending::Aborted)).await
+    }
+
+    /// Returns the messages of the requests that replaced runs still wait for, which includes all that are in flight.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn replaced_requests(self) -> Result<Vec<MessageId>, StoreError> {
+        self.store.query_all(query!(REPLACED, cause = Ending::Cancelled)).await
     }
 
     /// Returns the runs that were cancelled by force and have steps left, which includes all with a request in flight.

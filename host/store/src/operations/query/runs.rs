@@ -68,7 +68,9 @@ pub(crate) const RUN: &str = "
         original.lane_ordinal, coalesce(first_item.created_at, work_item.created_at) AS created_at,
         coalesce(first_item.origin, work_item.origin) AS first_origin, coalesce(first_event.dedup_key, '') AS first_key,
         first_receipt.generation AS accepted_by, first_item.generation AS executed_by,
-        work_item.ordinal AS item_ordinal, work_item.created_at AS item_created_at, work_item.accounts
+        work_item.ordinal AS item_ordinal, work_item.created_at AS item_created_at, work_item.accounts,
+    work_item.source_rules IS NOT NULL AS has_rules,
+    CASE WHEN work_item.is_collected = 1 THEN work_item.superseded_by END AS collected_by
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     LEFT JOIN work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
         AND later.is_continued = 0 AND (later.state <> {dead} OR later.replayed_at IS NULL)
@@ -713,6 +715,7 @@ fn waiting_in_queue(row: &Row) -> Result<Option<Waiting>, SqlError> {
         // The host makes a run wait, for example for a disabled tenant, by delaying it to a time that never comes.
         WorkState::Delayed if is_postponed(row.get("sort_key")?) => (WaitReason::Hold, None),
         WorkState::Delayed => (WaitReason::Retry, Some(row.get("run_after")?)),
+        WorkState::Waiting if row.get("has_rules")? => (WaitReason::Collecting, Some(row.get("run_after")?)),
         WorkState::Waiting | WorkState::Processing | WorkState::Done | WorkState::Dead => return Ok(None),
     };
     Ok(Some(Waiting::new(reason, None, until)))
@@ -741,6 +744,7 @@ from_row!(|row| Run {
     created_at,
     finished_at,
     execution_id,
+    collected_by,
 });
 
 from_row!(|row| ListedRun {

@@ -64,11 +64,12 @@ pub(super) const BY_PARENT: &str = "
 /// 3. A signal whose receiver is not done. It shows that a callback URL has been used.
 /// 4. The latest run of a chain, which has its status, while an earlier one stays. The runs in between therefore go first,
 ///    then the latest, and then the first. The message of a timer stays for its run, and so must not keep that run's chain.
+/// 5. A run whose Event is in the batch of another, whose replay would need it.
 ///
 /// A *start key* is the idempotency key with which a run was started, and `allow_repeats` is an operator's consent that
 /// a replay may repeat writes. A callback URL sends a signal, and must work only once.
 ///
-/// The four conditions follow this order. Runs with the same `event_id` do not keep each other, because they are
+/// The conditions follow this order. Runs with the same `event_id` do not keep each other, because they are
 /// deleted together. Only the journals of successful runs are pruned, so `journal_pruned` stands for success. The work
 /// type `connector_event` excludes the runs of timers.
 const NEEDED: &str = "
@@ -91,7 +92,9 @@ const NEEDED: &str = "
                             ORDER BY earlier.chain_id, earlier.is_continued LIMIT 1) IS NOT NULL
                         OR (first_run.work_type = {connector_event}
                             AND (SELECT message.ordinal FROM message {indexed_by:message_by_event}
-                                WHERE message.event_id = first_run.event_id LIMIT 1) IS NOT NULL))) IS NOT NULL)";
+                                WHERE message.event_id = first_run.event_id LIMIT 1) IS NOT NULL))) IS NOT NULL)
+    OR (run.is_collected = 1 AND
+    (SELECT collector.ordinal FROM work_item AS collector WHERE collector.id = run.superseded_by) IS NOT NULL)";
 
 /// Selects a run whose chain has a descendant that is unfinished, or within its own period or that of a message. An erasure
 /// finds such a descendant only by the chain's keys and tags. MySQL uses a range of an index only if its bounds are constants.

@@ -76,11 +76,11 @@ const SHORTEN: &str = "
     FROM {batch} WHERE id = :id AND state = :state AND epoch = :epoch AND sort_key = :sort_key";
 
 /// MySQL's claim index covers all states. The other engines have the partial index `work_item_suspended`. The search
-/// for an outstanding step begins at the end of the journal, where it usually is.
+/// for an outstanding step begins at the end of the journal, where it usually is. A run that gathers events has none.
 pub(crate) const WAITING: &str = "
     SELECT id, sort_key,
         (SELECT number FROM step WHERE work_item_id = work_item.id AND step.finished_at IS NULL
-            ORDER BY number DESC LIMIT 1) IS NULL AS is_stuck
+            ORDER BY number DESC LIMIT 1) IS NULL AND (source_rules IS NULL OR wake_at IS NULL) AS is_stuck
     FROM work_item {index:work_item_claim}
     WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
         AND state = {waiting} AND ready_tenant = '' AND sort_key > :after

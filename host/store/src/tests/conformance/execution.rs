@@ -167,7 +167,14 @@ pub(super) fn wait_for(key: &str) -> Operation {
 
 fn child_run(source_key: Option<&str>, relation: Relation) -> Operation {
     let (flow, source_key) = ("job".parse().unwrap(), source_key.map(str::to_owned));
-    Operation::Child(ChildRun { flow, input: "[1]".into(), source_key, connection: None, relation })
+    Operation::Child(ChildRun {
+        flow,
+        input: "[1]".into(),
+        source_key,
+        connection: None,
+        relation,
+        rules: Default::default(),
+    })
 }
 
 pub(super) fn call(source_key: Option<&str>) -> Operation {

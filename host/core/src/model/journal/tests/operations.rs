@@ -17,6 +17,7 @@ fn call() -> Operation {
         source_key: None,
         connection: None,
         relation: Relation::Awaited,
+        rules: Default::default(),
     })
 }
 

@@ -13,7 +13,6 @@ use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::Coalescing;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Lock, Query, SqlError, columns, from_row, query, row_struct};
 
@@ -71,11 +70,18 @@ const SENT_SIGNALS: &str = "
     FROM {batch} {join} signal_event AS event {indexed_by:signal_event_sender} ON sent_by = :run
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}";
 
-/// On a coalescing route only the latest event of a source is executed, and it supersedes the waiting ones. Those never
-/// ran and so got no tags, which means that an erasure by tag finds them only through this link.
+/// The runs that another has superseded or collected, or that were skipped for it, never ran and so got no tags. An
+/// erasure by tag finds them only through this link.
 const SUPERSEDED: &str = "
     SELECT id AS chain_id, tenant, ancestry
-    FROM {batch} {join} work_item {indexed_by:work_item_superseded} ON superseded_by = :run";
+    FROM {batch} {join} work_item {indexed_by:work_item_superseded} ON superseded_by = :run
+    AND conclusion = {conclusion_ignored}";
+
+/// Selects the run that has collected another's Event, and so has its data.
+const COLLECTOR: &str = "
+    SELECT collector.id AS chain_id, collector.tenant, collector.ancestry
+    FROM {batch} {join} work_item AS taken {index:work_item_id} ON taken.id = :run AND taken.is_collected = 1
+    {join} work_item AS collector {index:work_item_id} ON collector.id = taken.superseded_by";
 
 row_struct! {
     /// A chain, or a signal, whose WorkItem stands in for one.
@@ -122,7 +128,7 @@ from_row!(Member { ordinal, receipt, identity, ordering, accounts, body_bytes, r
 /// Some Events, and what their runs lead to.
 pub(super) struct Members {
     pub(super) events: Vec<Member>,
-    /// The signals that they have sent or received, and the runs that they have superseded.
+    /// The signals that they have sent or received, the runs that they have superseded, and their collectors.
     linked: Vec<Chain>,
 }
 
@@ -177,10 +183,10 @@ impl Members {
         }
         for event in &mut events {
             event.runs = by_event.remove(&event.identity.id).unwrap_or_default();
-            if event.ordering.coalescing != Coalescing::None {
-                lookups.extend(event.runs.iter().map(|run| query!(SUPERSEDED, run = run.id)));
-            }
         }
+        let runs = || events.iter().flat_map(|event| &event.runs);
+        lookups.extend(runs().map(|run| query!(SUPERSEDED, run = run.id)));
+        lookups.extend(runs().map(|run| query!(COLLECTOR, run = run.id)));
         let linked = connection.query_all(lookups).await?;
         Ok(Self { events, linked })
     }
