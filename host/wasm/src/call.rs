@@ -24,7 +24,7 @@ use forebay_platform::env;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-use wasmtime::{AsContextMut, Engine, StoreContextMut};
+use wasmtime::{AsContextMut, StoreContextMut};
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
@@ -34,7 +34,7 @@ use super::failure::{classify, classify_instantiation, deadline as deadline_fail
 use super::imports::{CallState, LinkedComponent};
 use super::memory::{Charge, MemoryBudget};
 use super::preemption;
-use super::slots::Occupant;
+use super::slots::{Occupant, Slots};
 use super::waiting::WaitingCalls;
 
 /// Allowance for *lifting*, which copies a guest's values into the host, on top of the pack's limits on its output and
@@ -43,7 +43,7 @@ const LIFT_OVERHEAD_BYTES: usize = 1024 * 1024;
 
 /// The engine and the host-wide limits that every call shares.
 pub(super) struct InstancePool {
-    pub(super) engine: Engine,
+    pub(super) slots: Arc<Slots>,
     /// See [`growth_bytes_max`](super::engine::growth_bytes_max).
     pub(super) growth_bytes_max: u64,
     pub(super) permits: Arc<Semaphore>,
@@ -151,13 +151,13 @@ impl Call {
         permits: Permits,
     ) -> Result<Self, Failure> {
         let limits = state.manifest.limits;
-        let mut store = Occupant::new(&pool.engine, state, pool.growth_bytes_max);
+        let mut store = Occupant::new(&pool.slots, state, pool.growth_bytes_max);
         let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
         store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
         let instantiation = async {
             preemption::enable(&mut store)?;
             begin_segment(store.as_context_mut(), deadline.clone())?;
-            linked.instantiate_async(&mut *store).await
+            pool.slots.fill(linked.instantiate_async(&mut *store)).await
         };
         match instantiation.await {
             Ok(connector) => Ok(Self { store, connector, permits }),

@@ -43,7 +43,7 @@ use super::output::validate_reads;
 use super::random::add_random_to_linker;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, validate_records, validate_request};
 use super::run::Segment;
-use super::slots::Occupant;
+use super::slots::{Occupant, Slots};
 use super::waiting::WaitingCalls;
 use super::{BlobSource, GenerationError, GuestOptions, Invocation, LoadError, check, engine, forward, instance};
 
@@ -101,10 +101,10 @@ impl GuestHost {
             cores: Cores::new(options.time_slices_max),
             memory: MemoryBudget::new(options.budget_bytes),
             blobs: Default::default(),
-            engine,
+            slots: Slots::new(engine),
         };
         let shared = SharedEngine {
-            compiler: Arc::new(Compiler::new(&pool.engine, &options.cache_dir, options.compile_limits, env)?),
+            compiler: Arc::new(Compiler::new(&pool.slots.engine, &options.cache_dir, options.compile_limits, env)?),
             trials: Arc::new(Semaphore::new(engine::TRIALS_MAX as usize)),
             memory_bytes_max: options.memory_bytes_max,
             // One guest may exceed the budget by its own limit, for which a small machine has no room.
@@ -165,7 +165,7 @@ impl GuestHost {
         let shared = Arc::clone(&self.shared);
         blocking(move || {
             let _permit = permit;
-            let linked = link_and_validate(&shared.pool.engine, &manifest, &compiled)?;
+            let linked = link_and_validate(&shared.pool.slots, &manifest, &compiled)?;
             let image_bytes = Outline::read(&component).image_bytes;
             Ok(LoadedGeneration::new(shared, number, manifest, Some(linked), image_bytes))
         })
@@ -201,18 +201,18 @@ impl SharedEngine {
 
 /// Links a component, instantiates it once and type-checks its exports, so that a broken pack fails at load time.
 pub(super) fn link_and_validate(
-    engine: &Engine,
+    slots: &Arc<Slots>,
     manifest: &Arc<Manifest>,
     component: &Component,
 ) -> Result<LinkedComponent, LoadError> {
+    let engine = &slots.engine;
     let component_type = component.component_type();
     check::check_declared(component_type.imports(engine).map(|(name, _)| name), &manifest.imports)?;
     let linked = link(engine, &manifest.imports, component).map_err(mismatch_error)?;
-    let mut store = Occupant::new(engine, CallState::for_trial(manifest), 0);
+    let mut store = Occupant::new(slots, CallState::for_trial(manifest), 0);
     store.set_fuel(manifest.limits.fuel.min(TRIAL_FUEL_MAX)).map_err(mismatch_error)?;
-    let instance = linked
-        .instance_pre()
-        .instantiate_async(&mut *store)
+    let instance = slots
+        .fill(linked.instance_pre().instantiate_async(&mut *store))
         .now_or_never()
         .expect("a trial is not preempted, and has neither steps nor a memory budget")
         .map_err(|error| instantiation_error(error, store.data_mut()))?;

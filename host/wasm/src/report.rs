@@ -14,6 +14,7 @@ use super::engine::{self, Threads};
 use super::generation::link_and_validate;
 use super::outline::Outline;
 use super::package::read_pack_file;
+use super::slots::Slots;
 use super::{GenerationError, LoadError, PackFile};
 
 /// What the adapters of [`componentize`] may import. An *adapter* is a small core module that implements another
@@ -94,7 +95,8 @@ pub fn check_own_component(
 
 fn instantiate(manifest: &Arc<Manifest>, code: &Code) -> Result<(), LoadError> {
     let engine = engine::without_pool(Threads::One, None)?;
-    link_and_validate(&engine, manifest, &code.load(&engine)?).map(drop)
+    let component = code.load(&engine)?;
+    link_and_validate(&Slots::new(engine), manifest, &component).map(drop)
 }
 
 /// Wraps a core module that has embedded WIT metadata in a component. Each of the `adapters` is the name of an imported

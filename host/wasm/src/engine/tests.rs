@@ -176,12 +176,13 @@ mod linux {
     use std::fs::File;
     use std::os::unix::fs::FileExt;
 
+    use futures_util::FutureExt as _;
     use rustix::mm::{Advice, madvise};
 
     use super::*;
     use crate::imports::CallState;
     use crate::limits::MemoryLimiter;
-    use crate::slots::Occupant;
+    use crate::slots::{Occupant, Slots};
     use crate::tests::example;
 
     const PAGES_MAX: usize = 1_024;
@@ -218,14 +219,37 @@ mod linux {
         }
     }
 
+    /// Two threads need two slots, however often one empties the idle slots while the other instantiates.
+    #[test]
+    fn emptying_idle_slots_does_not_use_up_the_pool() {
+        let slots = Slots::new(start(&GuestOptions { instances_max: 8, ..few_slots() }).unwrap());
+        let module = pack(&slots.engine, 0, &[], "");
+        let manifest = Arc::new(example("hello").manifest);
+        let occupy = || {
+            let mut store = Occupant::new(&slots, CallState::for_trial(&manifest), 0);
+            store.set_fuel(1_000_000).unwrap();
+            let instance = slots.fill(Instance::new_async(&mut *store, &module, &[])).now_or_never().unwrap().unwrap();
+            let memory = instance.get_memory(&mut *store, "memory").unwrap();
+            memory.grow_async(&mut *store, 1).now_or_never().unwrap().unwrap();
+            memory.data_mut(&mut *store).fill(1);
+            memory.data_ptr(&*store).addr()
+        };
+        let used = std::thread::scope(|scope| {
+            let threads = [(); 2].map(|()| scope.spawn(|| Vec::from_iter((0..500).map(|_| occupy()))));
+            std::collections::BTreeSet::from_iter(threads.into_iter().flat_map(|thread| thread.join().unwrap()))
+        });
+        assert!(used.len() <= 2, "{} slots were used", used.len());
+    }
+
     /// Returns the bytes in a slot whose instances have each written as much as it keeps, at the top of their memory.
     async fn kept_after_ever_smaller_instances(end: fn(Occupant)) -> usize {
         let engine = start(&few_slots()).unwrap();
         let module = pack(&engine, 0, &[], "");
         let manifest = Arc::new(example("hello").manifest);
+        let pool = Slots::new(engine);
         let mut slots = Vec::new();
         for pages in (KEPT_PAGES..=PAGES_MAX).rev().step_by(KEPT_PAGES) {
-            let mut store = Occupant::new(&engine, CallState::for_trial(&manifest), growth_bytes_max(&few_slots()));
+            let mut store = Occupant::new(&pool, CallState::for_trial(&manifest), growth_bytes_max(&few_slots()));
             store.set_fuel(1_000_000).unwrap();
             let instance = Instance::new_async(&mut *store, &module, &[]).await.unwrap();
             let memory = instance.get_memory(&mut *store, "memory").unwrap();
