@@ -120,14 +120,17 @@ impl Task {
             // then asks the writer to copy the rest between two transactions, so that the WAL can restart.
             if let (Some(checkpointer), Some(truncator)) = (&mut checkpointer, &truncator) {
                 // An erasure empties the WAL to remove old row versions, which must not overlap with a transaction.
-                let _write_guard = truncator.lock_writes().await;
+                let write_guard = truncator.lock_writes().await;
                 let rows = group.rows;
                 let body_bytes = group.body_bytes;
                 if checkpointer.take_restart() {
                     self.restart_wal().await;
                 }
                 self.commit(group).await;
+                drop(write_guard);
                 checkpointer.record_write(rows, body_bytes);
+                // The background task shares this thread, and a commit never yields it.
+                tokio::task::yield_now().await;
                 continue;
             }
             // The inbox stays locked for the start of the commit, which keeps the class's other tasks from taking the
