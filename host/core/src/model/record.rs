@@ -203,15 +203,16 @@ impl RecordCall {
         }
     }
 
-    /// Returns `true` if it stores a record under `sync:NAME/seen/`.
+    /// Returns `true` if it stores a record `sync:NAME/seen/KEY`.
     ///
     /// The sync helpers of all SDKs and releases do that for a new or changed row, before they save it in their table.
+    /// Without a `KEY`, the record is the sync's revision, which a deletion changes too.
     pub fn stores_sync_entry(&self) -> bool {
         let Self::Write(writes) = self else { return false };
         let stored = writes.iter().filter(|write| write.value.is_some());
         stored
             .filter_map(|write| write.key.strip_prefix("sync:")?.split_once('/'))
-            .any(|(_, rest)| rest.starts_with("seen/"))
+            .any(|(_, rest)| rest.strip_prefix("seen/").is_some_and(|key| !key.is_empty()))
     }
 
     /// Chooses the records for the response to a read, and returns their number.

@@ -200,6 +200,7 @@ async fn sync_stores_entries_only_while_its_connection_stays() {
     assert_eq!(perform(&fixture, None, of_tenant).await, "account_changed");
     assert!(is_stored(&disconnect_flow, entry).await);
     assert!(is_stored(&owner, "sync:item/gone/1").await && is_stored(&owner, "item/seen/1").await);
+    assert!(is_stored(&owner, "sync:item/seen/").await, "a deletion also writes the revision");
 
     fixture.transition(&owner.connection, Transition::Disconnect).await;
     assert_eq!(perform(&fixture, Some(&disconnect_flow), set(entry, "2")).await, "account_changed");
