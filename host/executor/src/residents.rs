@@ -195,6 +195,10 @@ impl<R: Send + 'static> Cache<R> {
         // The run's timeout can wake it on any host, where a response that is not stored would look as if it had not
         // arrived. The publisher must therefore take the answer back in time to store it before then.
         if let Some(delay) = *resident.timer.lock() {
+            // The timer has been running throughout a sleep, so any delay may be too long.
+            if answer.ends_sleep {
+                return answer.record_without_run();
+            }
             answer.precede_timer(delay);
         }
         let is_first = match &mut *resident.answers.lock() {

@@ -238,7 +238,7 @@ impl Ended {
         let ClaimedMessage { id, kind, .. } = claim.message;
         let permit = ReusablePermit { id, kind, load: self.load, in_flight_permit: Arc::clone(&in_flight_permit) };
         let (answer, offer) = Answer::new(run, number, outcome, recipient.offer_time);
-        (recipient.take)(Answer { permit: Some(permit), ..answer });
+        (recipient.take)(Answer { permit: Some(permit), ends_sleep: claim.sleep.is_some(), ..answer });
         let is_recorded = offer.is_recorded().await;
         // The claim gets its permit back, unless the run's next step has taken it over.
         claim.permit = in_flight_permit.lock().take();
@@ -291,6 +291,8 @@ pub struct Answer {
     pub outcome: AttemptOutcome,
     /// The permits that the run's next step may take over.
     pub permit: Option<ReusablePermit>,
+    /// Whether the step is a sleep, and not a request.
+    pub ends_sleep: bool,
     expires_at: Arc<Mutex<Instant>>,
     state: Arc<Mutex<AnswerState>>,
     recorded: oneshot::Sender<()>,
@@ -303,7 +305,7 @@ impl Answer {
         let state = Arc::new(Mutex::new(AnswerState::Offered));
         let (sender, receiver) = oneshot::channel();
         let offer = Offer { expires_at: Arc::clone(&expires_at), state: Arc::clone(&state), recorded: receiver };
-        (Self { run, number, outcome, permit: None, expires_at, state, recorded: sender }, offer)
+        (Self { run, number, outcome, permit: None, ends_sleep: false, expires_at, state, recorded: sender }, offer)
     }
 
     /// Returns when the publisher withdraws the answer, unless the run has begun its commit.

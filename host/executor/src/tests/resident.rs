@@ -246,6 +246,19 @@ async fn response_is_not_held_until_the_guests_timer_runs_out() {
 }
 
 #[tokio::test]
+async fn end_of_a_sleep_is_not_held_while_the_guest_has_a_timer() {
+    let env = TestEnv::new("1").await;
+    let host = env.host();
+    env.claim(&host).await;
+    assert!(env.respond(&host, 0, "timed").await);
+    let outcome = AttemptOutcome { lease: env.lease, direct: None, record: env.attempt(1, "slow").await };
+    let (mut answer, offer) = Answer::new(env.id, 1, outcome, Duration::from_secs(3_600));
+    answer.ends_sleep = true;
+    host.residents.offer(answer);
+    assert_eq!(futures_util::FutureExt::now_or_never(offer.is_recorded()), Some(false));
+}
+
+#[tokio::test]
 async fn guest_that_saw_an_outcome_that_was_never_stored_is_replayed() {
     let env = TestEnv::new("2").await;
     let host = env.host();
