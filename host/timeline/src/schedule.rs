@@ -315,7 +315,8 @@ impl Schedule {
         turn: &mut Turn,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
-        let demand = Demand { bytes: head.bytes, is_read: head.is_read };
+        // Only steps have a rank. One that has lost it has failed so often that no fast start is under way.
+        let demand = Demand { bytes: head.bytes, is_read: head.is_read, is_message: head.ranked_attempts == 0 };
         let acquired = self.acquire(head.lane, demand, pick, queued, permits, now)?;
         self.charge(turn, message_cost(head.bytes));
         self.endpoints.update_suspension(self.lane_endpoint(head.lane), now);

@@ -23,8 +23,8 @@ use crate::model::destination::LaneLimits;
 use crate::model::destination_lane::LaneClass;
 use crate::model::time::Timestamp;
 
-/// The limits grow by the clock only while writes have at least this timeout. With a shorter one, such as the default for
-/// messages, even an API that has merely slowed down would get hundreds of them twice.
+/// The limits grow by the clock only while writes have at least this timeout. With a shorter one, hundreds of them would
+/// time out at an API that has merely slowed down.
 const FAST_WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 /// What one attempt needs of a lane's limits.
@@ -34,6 +34,8 @@ pub struct Demand {
     pub bytes: u32,
     /// Whether it changes nothing at the destination.
     pub is_read: bool,
+    /// Whether it is a message and not a step. A message is repeated after its timeout, so it ends a fast start.
+    pub is_message: bool,
 }
 
 /// The limits of an endpoint's unordered lanes, and what is in flight in each.
@@ -165,6 +167,9 @@ impl SharedLimits {
         self.writes += u32::from(is_write);
         self.bytes += bytes;
         let served_before = std::mem::replace(&mut self.served_last, class);
+        if demand.is_message {
+            self.forfeit_record();
+        }
         let in_flight = self.in_flight();
         let ticket = self.is_adaptive().then(|| self.adaptive.begin(in_flight, now));
         let write_ticket = (self.is_adaptive() && is_write).then(|| self.adaptive_writes.begin(self.writes, now));

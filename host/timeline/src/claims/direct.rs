@@ -102,7 +102,7 @@ impl Claims {
             if turn.is_behind_sibling(lane) {
                 continue;
             }
-            let demand = Demand { bytes: message.bytes, is_read };
+            let demand = Demand { bytes: message.bytes, is_read, is_message: false };
             let Some((permit, in_flight_permit)) = turn.schedule.claim_arrival(lane, demand, turn.permits, now) else {
                 continue;
             };

@@ -187,7 +187,7 @@ impl Model {
 
     fn send(&mut self, now: i64) -> Option<()> {
         let (key, pick) = self.choose(now)?;
-        let demand = Demand { bytes: self.scenario.bytes, is_read: key.1 < self.scenario.reads };
+        let demand = Demand { bytes: self.scenario.bytes, is_read: key.1 < self.scenario.reads, is_message: false };
         let permit = self.lane.claim(&mut self.endpoint, pick, demand, self.origin.shifted(now)).ok()?;
         let message = self.untried.remove(&key).or_else(|| self.retries.remove(&key)).unwrap();
         if !message.is_poison && message.further_steps == self.scenario.further_steps {
@@ -387,7 +387,8 @@ fn failing_writes_among_many_reads_do_not_narrow_the_lane() {
     let answered = Load::Answered { elapsed: Duration::ZERO, timeout: Duration::from_secs(1) };
     for number in 0..2_000 {
         let is_read = number % 20 > 0;
-        let permit = lane.claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read }, now).unwrap();
+        let permit =
+            lane.claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read, is_message: false }, now).unwrap();
         let load = if is_read { answered } else { Load::Overloaded };
         lane.release(&mut endpoint, permit, AttemptHealth::Inconclusive, load, now);
     }
@@ -506,13 +507,28 @@ fn fast_start_stays_within_the_other_limits() {
     assert_eq!(sent_unanswered(&[burst(800, TICK_MS)], 0), 64);
 }
 
+/// Messages that time out are sent again, so they must not use the record that steps have earned.
+#[test]
+fn messages_end_a_fast_start_before_any_is_answered() {
+    for (steps_first, expected) in [(0, 64), (64, 128)] {
+        let Model { mut lane, mut endpoint, origin, .. } = Model::new(quick(), 0).then(Scenario::default());
+        for now in (0..5).map(|second| origin.shifted(1_000 * second)) {
+            endpoint.grow(now);
+            let demand = Demand { bytes: 1, is_read: false, is_message: lane.in_flight_messages() >= steps_first };
+            while lane.claim(&mut endpoint, Pick::Oldest, demand, now).is_ok() {}
+        }
+        assert_eq!(lane.in_flight_messages(), expected);
+    }
+}
+
 /// Neither the record of one server nor its late answers count for the next.
 #[test]
 fn record_ends_with_a_change_of_url() {
     let Model { mut lane, mut endpoint, origin, .. } = Model::new(quick(), 0).then(Scenario::default());
     let mut fill = |endpoint: &mut Endpoint, now| {
         endpoint.grow(now);
-        let claim = || lane.claim(endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false }, now).ok();
+        let claim =
+            || lane.claim(endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false, is_message: false }, now).ok();
         Vec::from_iter(std::iter::from_fn(claim))
     };
     let permits = Vec::from_iter((0..5).flat_map(|second| fill(&mut endpoint, origin.shifted(1_000 * second))));
@@ -523,6 +539,7 @@ fn record_ends_with_a_change_of_url() {
     for permit in permits {
         lane.release(&mut endpoint, permit, AttemptHealth::Healthy, answered, now);
     }
-    while lane.claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false }, now).is_ok() {}
+    while lane.claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false, is_message: false }, now).is_ok() {
+    }
     assert_eq!((lane.in_flight_messages(), endpoint.shared_limits().grows_at()), (64, None));
 }

@@ -29,7 +29,7 @@ impl Harness {
     }
 
     fn claim(&mut self, bytes: u32, now: Timestamp) -> Result<Permit, BlockReason> {
-        self.lane.claim(&mut self.endpoint, Pick::Oldest, Demand { bytes, is_read: false }, now)
+        self.lane.claim(&mut self.endpoint, Pick::Oldest, Demand { bytes, is_read: false, is_message: false }, now)
     }
 
     fn release(&mut self, permit: Permit, health: AttemptHealth, now: Timestamp) {
@@ -188,7 +188,9 @@ fn lanes_of_one_endpoint_share_circuit() {
     let mut lanes: Vec<_> = (0..10).map(|_| DestinationLane::ordered(LaneLimits::exact(8, 1_000))).collect();
     let mut attempts = 0;
     for lane in &mut lanes {
-        if let Ok(permit) = lane.claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false }, NOW) {
+        if let Ok(permit) =
+            lane.claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false, is_message: false }, NOW)
+        {
             attempts += 1;
             lane.release(&mut endpoint, permit, AttemptHealth::Failed, Load::Unknown, NOW);
             lane.resolve_claim();
@@ -197,7 +199,11 @@ fn lanes_of_one_endpoint_share_circuit() {
     assert_eq!(attempts, POLICY.failures_to_open, "the remaining lanes should make no attempt");
     assert!(lanes.iter().all(|lane| lane.block_reason(&endpoint, NOW) == Some(BlockReason::CircuitOpen)));
     let until = NOW + Duration::from_secs(1);
-    assert!(lanes[0].claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false }, until).is_ok());
+    assert!(
+        lanes[0]
+            .claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false, is_message: false }, until)
+            .is_ok()
+    );
     assert_eq!(lanes[1].block_reason(&endpoint, until), Some(BlockReason::CircuitOpen), "the probe limit is shared");
 }
 
