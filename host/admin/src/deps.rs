@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use crate::error::ApiError;
 use crate::error_codes as codes;
+use crate::feed::Feeds;
 use crate::intake_routes::IntakeRoutes;
 
 /// Dependencies shared by all handlers.
@@ -72,6 +73,8 @@ pub struct Services {
     pub destinations: DestinationRegistry,
     /// Admits requests to the send API.
     pub sends: Arc<SendAdmission>,
+    /// Limits the readers of runs' feeds.
+    pub feeds: Arc<Feeds>,
 }
 
 impl AdminDeps {

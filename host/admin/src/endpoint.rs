@@ -29,6 +29,7 @@ use forebay_platform::env;
 use forebay_platform::quota::Quota;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::RequestShares;
+use http::Method;
 use http::request::Parts;
 use tokio::time::{timeout, timeout_at};
 
@@ -109,7 +110,10 @@ pub(crate) fn router(
         let handler = operation.handler.clone();
         let handler = match operation.class {
             Class::Public => handler,
-            Class::Operator => handler.route_layer(from_fn_with_state((endpoint, operators.clone()), limit)),
+            Class::Operator => handler.route_layer((
+                from_fn_with_state((endpoint, operators.clone()), limit),
+                Extension(Arc::clone(&limits.waits)),
+            )),
             Class::Application => handler.route_layer(from_fn_with_state((endpoint, applications.clone()), limit)),
             Class::Send => handler
                 .route_layer((from_fn_with_state(endpoint, authorize_send), Extension(Arc::clone(&limits.waits)))),
@@ -278,11 +282,8 @@ impl Endpoint {
         let Self { operation, deps, .. } = self;
         operation.check(caller).map_err(denied)?;
         let needs_tenant = caller.tenant.is_some() || operation.audit.is_some() || caller.serves_customers();
-        let tenant = if needs_tenant {
-            scope::confine(deps, operation.scope, caller, parts).await.map_err(denied)?
-        } else {
-            None
-        };
+        let tenant =
+            if needs_tenant { scope::confine(deps, operation, caller, parts).await.map_err(denied)? } else { None };
         if caller.serves_customers() {
             self.confine_to_customers(caller, tenant.as_ref(), parts).map_err(denied)?;
         }
@@ -291,7 +292,12 @@ impl Endpoint {
         if operation.limited_role == Some(Role::Send)
             && operation.scope == Scope::Run
             && caller.check(operation.role, operation.scope).is_err()
-            && !scope::admits_starter(deps, scope::run_in_path(deps, parts).await?, &parts.method).await?
+            && !scope::admits_starter(
+                deps,
+                scope::run_in_path(deps, parts).await?,
+                if operation.only_reads { &Method::GET } else { &operation.method },
+            )
+            .await?
         {
             let reason = format!(
                 "token `{}` may not do this with the run: it reads and cancels only runs that the API has started for \

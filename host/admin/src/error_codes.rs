@@ -31,8 +31,10 @@ macro_rules! codes {
 codes! {
     INVALID = 400 "invalid": "The request does not match its schema. See `message` for details.";
     UNAUTHORIZED = 401 "unauthorized": "The bearer token is missing, invalid, expired or revoked.";
+    TOKEN_EXPIRED = 401 "token_expired": "The token with which a feed is read has expired. Go on with a new one.";
     FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a tenant. See `message`.";
     NOT_FOUND = 404 "not_found": "The path or resource does not exist.";
+    UNKNOWN_STREAM = 404 "unknown_stream": "The run has ended without a stream of this name.";
     METHOD_NOT_ALLOWED = 405 "method_not_allowed": "The path does not support this method.";
     INCOMPLETE_BODY = 408 "incomplete_body": "The request body was cut short or too slow. Nothing was stored.";
 

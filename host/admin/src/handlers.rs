@@ -28,6 +28,7 @@ mod records;
 mod resolve;
 mod rewinds;
 mod routes;
+pub(crate) mod run_feeds;
 mod runs;
 mod schedules;
 mod secrets;
@@ -70,6 +71,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         ("host", rewinds::operations()),
         ("events", routes::operations()),
         ("runs", runs::operations()),
+        ("runs", run_feeds::operations()),
         ("tenants", secrets::operations()),
         ("messages", send::operations()),
         ("packs", settings::operations()),

@@ -48,8 +48,13 @@ impl IntakeRoutes {
         connection_base(self.public_url.as_deref(), self.scheme, self.address)
     }
 
+    /// Returns the base of the listener's URLs.
+    pub(crate) fn base(&self) -> String {
+        self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address))
+    }
+
     pub(crate) fn describe(&self, entry: &RouteEntry, caller: &Caller) -> api::Route {
-        let base = self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address));
+        let base = self.base();
         let verification = match entry.route.verification {
             Verification::Plain => "plain",
             Verification::SharedToken { .. } | Verification::QueryToken { .. } => "token",

@@ -70,6 +70,8 @@ pub(crate) struct Operation {
     pub(crate) options: Vec<RestrictedOption>,
     /// Whether the request waits for the end of its run for `wait_ms`, before the handler is called.
     pub(crate) waits: bool,
+    /// Whether it needs only the right to read its row, whatever its method.
+    pub(crate) only_reads: bool,
     pub(crate) timeout: Duration,
     /// Whether the handler loads whole bodies, journals or all lanes.
     pub(crate) is_large: bool,
@@ -117,6 +119,8 @@ pub(crate) enum Content {
     Json { schema: Value, components: Vec<(String, RefOr<Schema>)> },
     /// Text of the given content type.
     Text(&'static str),
+    /// Server-sent events. The JSON content is an object with the data of each event, by its name.
+    Events(Box<Content>),
     /// A file.
     Binary,
 }
@@ -239,6 +243,7 @@ impl Operation {
             limited_role: None,
             options: Vec::new(),
             waits: false,
+            only_reads: !is_change,
             timeout: DEFAULT_TIMEOUT,
             is_large: false,
             audit: is_change.then_some(&[]),
@@ -314,6 +319,11 @@ impl Operation {
     /// [`WaitTime`](crate::extract::WaitTime).
     pub(crate) fn waits(self) -> Self {
         Self { waits: true, ..self }
+    }
+
+    /// Declares that a `POST` needs only the right to read its row.
+    pub(crate) fn only_reads(self) -> Self {
+        Self { only_reads: true, ..self }
     }
 
     /// Allows every valid token. The response must reveal nothing about the host or other callers.
@@ -393,7 +403,10 @@ impl Operation {
 
     /// Returns the request body and the responses other than errors.
     pub(crate) fn contents(&self) -> impl Iterator<Item = &Content> {
-        self.body.iter().chain(self.responses.iter().map(|(_, content)| content))
+        self.body.iter().chain(self.responses.iter().map(|(_, content)| match content {
+            Content::Events(events) => &**events,
+            content => content,
+        }))
     }
 
     pub(crate) fn has_query_parameter(&self, name: &str) -> bool {

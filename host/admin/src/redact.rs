@@ -28,10 +28,12 @@ use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
 use forebay_core::model::url::split_origin;
 use forebay_store::StoredRun;
 use forebay_supervisor::Recording;
+use http::header::CONTENT_TYPE;
 
 use crate::callback_mask;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::feed::EVENT_STREAM;
 use crate::scope::{Caller, Role};
 
 const WITHHELD: &str = "(hidden from the tokens of a tenant, because it may quote a shared destination)";
@@ -374,7 +376,8 @@ pub(crate) fn preview(caller: &Caller, mut preview: api::Preview) -> api::Previe
 ///
 /// A flow hands such a URL on, so it can be in any request, message, Event, state, result or log line.
 pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Response {
-    if caller.is_operator() {
+    // A feed masks its events one by one.
+    if caller.is_operator() || response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == EVENT_STREAM) {
         return response;
     }
     let (parts, body) = response.into_parts();

@@ -35,6 +35,7 @@ use http::{Method, Uri};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::operation::Operation;
 
 /// How an operation is confined for a token that is limited to one tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
@@ -171,12 +172,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 /// Confines a request to the caller's tenant. Returns the tenant that it concerns, if known.
 pub(crate) async fn confine(
     deps: &AdminDeps,
-    scope: Scope,
+    operation: &Operation,
     caller: &Caller,
     parts: &mut Parts,
 ) -> Result<Option<TenantName>, ApiError> {
     let path = RawPathParams::from_request_parts(parts, deps).await.map_err(ApiError::invalid)?;
-    let row = match scope {
+    let row = match operation.scope {
         Scope::Host | Scope::Tenant => return confine_parameter(caller, &path, &mut parts.uri),
         Scope::Pack => {
             let tenant = confine_parameter(caller, &path, &mut parts.uri)?;
@@ -201,7 +202,7 @@ pub(crate) async fn confine(
     if caller.tenant.is_some() && caller.tenant != owner {
         return Err(deps.not_found(row));
     }
-    if !parts.method.is_safe() {
+    if !operation.only_reads {
         for allowed in check_change_rights(deps, caller, &[row]).await? {
             allowed?;
         }

@@ -61,6 +61,8 @@ const ALLOWED: &[(&str, &str)] = &[
          after limit",
     ),
     ("show_run", "wait_ms"),
+    ("follow_run", "cursor stream"),
+    ("create_run_token", "expires_in_secs"),
     ("show_execution", "journal from_step from_child"),
     (
         "start_run",

@@ -2,6 +2,7 @@
 //!
 //! A request that starts or shows a run can pass `wait_ms`, and then stays open for up to a minute. Such requests would
 //! use up the API's ordinary limit on concurrent requests, so `endpoint` and `handlers::start` count them here instead.
+//! So does `handlers::run_feeds`, for the feeds that are read with an API token.
 //!
 //! Invariants:
 //! - A waiting request occupies only its connection. It has no request permit, thread or database connection.

@@ -93,6 +93,7 @@ pub(super) struct Intake {
     grace_ended: CancellationToken,
     store: Store,
     routes: RouteTable,
+    feeds: axum::Router,
     secrets: Secrets,
     issuer_keys: IssuerKeys,
     parse_manifest: fn(&str) -> Option<Manifest>,
@@ -122,7 +123,7 @@ enum Outcome {
 impl Intake {
     /// Creates the shared state. Metric handles bind to the currently installed recorder.
     pub(super) fn new(options: IntakeOptions, deps: IntakeDeps) -> Arc<Self> {
-        let IntakeDeps { store, routes, secrets, apps, parse_manifest, rejections, env } = deps;
+        let IntakeDeps { store, routes, secrets, apps, parse_manifest, rejections, feeds, env } = deps;
         let client = apps.credentials().operator_client().clone();
         Arc::new(Self {
             issuer_keys: IssuerKeys::new(client, options.stand_in_key.as_deref(), env.clone()),
@@ -140,6 +141,7 @@ impl Intake {
             grace_ended: CancellationToken::new(),
             store,
             routes,
+            feeds,
             secrets,
             parse_manifest,
             env,

@@ -126,6 +126,8 @@ pub struct IntakeDeps {
     pub parse_manifest: fn(&str) -> Option<Manifest>,
     /// Records rejected requests.
     pub rejections: RejectionLog,
+    /// The routes at which browsers read the feeds of runs. They limit their own requests.
+    pub feeds: axum::Router,
     /// Clock and source of randomness.
     pub env: Env,
 }

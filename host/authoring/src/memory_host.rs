@@ -36,6 +36,7 @@ use forebay_core::model::names::{DestinationName, RouteName};
 use forebay_core::model::pack::{GenerationNumber, Ordering};
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::record::Record;
+use forebay_core::model::run_feed::Emitted;
 use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
@@ -105,6 +106,8 @@ pub(crate) struct RunReport {
     pub(crate) created_at: Timestamp,
     /// Its steps and outcome.
     pub(crate) trace: FlowTrace,
+    /// The values that its flow has emitted.
+    pub(crate) emitted: Vec<Emitted>,
     /// Describes how the journal replay of the flow differed, if it did.
     pub(crate) replay_difference: Option<String>,
 }

@@ -231,6 +231,20 @@ fn parse_public_url(text: &str) -> Result<String, PublicUrlError> {
     Ok(text.trim_end_matches('/').to_owned())
 }
 
+/// Browsers send an origin in one form, with which these are compared as text.
+fn check_origins(origins: &[String], report: &mut Report) {
+    for origin in origins {
+        let is_canonical = url::normalize(origin).is_ok_and(|normal| url::split_origin(&normal).0 == origin);
+        if !is_canonical {
+            let reason = format!(
+                "contains `{origin}`, which is not an origin such as https://app.example.com: use lowercase, and leave out \
+                 the path and a default port"
+            );
+            report.reject("intake.allowed_origins", reason);
+        }
+    }
+}
+
 /// Builds a [`Config`] from a document whose types and ranges have already been checked.
 fn check(
     mut raw: RawConfig,
@@ -245,6 +259,7 @@ fn check(
             Err(reason) => report.reject("intake.public_url", reason),
         }
     }
+    check_origins(&raw.intake.allowed_origins, &mut report);
     check_networks("publish.allow_networks", &raw.publish.allow_networks, &mut report);
     check_networks("publish.tenant_networks", &raw.publish.tenant_networks, &mut report);
     let proxy = check_proxy(&raw.proxy, &mut report);

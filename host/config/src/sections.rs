@@ -43,6 +43,8 @@ section! {
         /// (HubSpot, Twilio), because the `Host` header is not trusted.
         #[schemars(length(min = 1))]
         pub public_url: Option<String> = None,
+        /// Origins of the pages that may read the feeds of runs from this listener, such as `https://app.example.com`.
+        pub allowed_origins: Vec<String> = Vec::new(),
         /// PEM file with the certificate chain, leaf first. Makes the listener serve only HTTPS. Reloaded on change.
         #[schemars(length(min = 1))]
         pub tls_cert_file: Option<PathBuf> = None,

@@ -49,6 +49,7 @@ pub mod restored;
 pub mod retention;
 pub mod retry;
 pub mod role;
+pub mod run_feed;
 pub mod run_log;
 pub mod run_status;
 pub mod same_request;

@@ -198,6 +198,7 @@ impl FlowRunner {
         );
         if let (Some(changes), Some(execution)) = (disposition.changes_mut(), &execution) {
             changes.progress = execution.latest_progress();
+            changes.emitted = log.emitted();
         }
         // The store needs the pack's apps to tell whether the tenant has connected another account since the run began.
         // Such a run may not change state, timers or records, and its failure must not block later events.

@@ -292,6 +292,10 @@ impl Attempt<'_> {
             if self.payload.step.is_some() && body.buffered_bytes() > buffered {
                 self.timer.receive(body.buffered_bytes() - buffered);
             }
+            if body.has_copy() {
+                let _pause = self.timer.pause();
+                Box::pin(body.flush_copy()).await;
+            }
             if filled != Ok(false) || body.buffered_bytes() > bytes_max {
                 return Ok(filled);
             }

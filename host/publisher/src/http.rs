@@ -41,7 +41,7 @@ use forebay_platform::outbound::{
 };
 use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_store::Payload;
+use forebay_store::{Payload, Store, StreamWriter};
 use forebay_tenants::{Access, ExchangeError, Judgement};
 use http::{HeaderMap, Response};
 use http_body_util::{Either, Full};
@@ -71,6 +71,8 @@ const UNRESOLVED_TIME_MAX: Duration = Duration::from_secs(65 * 60);
 const FRESH_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
+/// Time after which a step is tried again if its stream could not be opened.
+const STREAM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the timeout of an attempt. A step's own takes precedence over the destination's.
 pub(super) fn timeout_of(payload: &Payload, destination: &Destination) -> Duration {
@@ -94,6 +96,8 @@ pub(super) struct HttpAdapter {
     origins: OriginShares,
     waits: Arc<Waits>,
     pub(super) blobs: Option<Arc<Blobs>>,
+    /// Has the feeds to which steps stream their responses.
+    store: Option<Store>,
     response_memory: Arc<FairSemaphore>,
     env: Env,
 }
@@ -120,6 +124,7 @@ impl HttpAdapter {
             origins: OriginShares::default(),
             waits: Arc::default(),
             blobs: None,
+            store: None,
             response_memory,
             env,
         }
@@ -138,6 +143,11 @@ impl HttpAdapter {
     /// Lets steps store their responses in `blobs`, and attach those to requests.
     pub(super) fn with_blobs(self, blobs: Option<Arc<Blobs>>) -> Self {
         Self { blobs, ..self }
+    }
+
+    /// Lets steps stream their responses to the feeds of their runs.
+    pub(super) fn with_feeds(self, store: Store) -> Self {
+        Self { store: Some(store), ..self }
     }
 
     /// Reports to `waits` what attempts wait for.
@@ -233,12 +243,22 @@ impl HttpAdapter {
             Ok(exchange) => exchange,
             Err(result) => return result.into(),
         };
+        let mut stream = None;
+        if let Some(call) = call.filter(|call| call.options.stream.is_some()) {
+            match Box::pin(self.open_stream(attempt, call.tag.number)).await {
+                Ok(opened) => stream = opened,
+                Err(report) => return *report,
+            }
+        }
         let mut reply = match exchange.run(target, access, |hop, headers| self.send_hop(attempt, hop, headers)).await {
             Ok(reply) => reply,
             Err(ExchangeError::Invalid(error)) => return AttemptResult::invalid(error).into(),
             Err(ExchangeError::Send(report)) => return *report,
         };
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
+        if let Some(stream) = stream.filter(|_| reply.status.is_success()) {
+            reply.body.copy_to(*stream);
+        }
         // Dropping the sender of an unfinished upload would close the connection before the response is read.
         let _unfinished_body = attempt.upload.take().map(Upload::finish);
         // The arrival of the head counts as progress, so a step gets a fresh timeout for reading the body.
@@ -274,6 +294,27 @@ impl HttpAdapter {
             report.result = report.result.into_unknown();
         }
         report
+    }
+
+    /// Begins this attempt's text in the feed of its run. Nothing has been sent yet, so a failure is refunded.
+    async fn open_stream(
+        &self,
+        attempt: &Attempt<'_>,
+        step: u32,
+    ) -> Result<Option<Box<StreamWriter>>, Box<AttemptReport>> {
+        let (Some(store), Some(run)) = (&self.store, attempt.payload.work_item_id) else { return Ok(None) };
+        // An attempt that can no longer be sent must not discard the text of the one that has replaced it.
+        if attempt.send_deadline.remaining().is_err() {
+            return Ok(None);
+        }
+        let _pause = attempt.timer.pause();
+        match store.run_feeds().open_stream(run, step, self.env.now()).await {
+            Ok(stream) => Ok(stream.map(Box::new)),
+            Err(_) => {
+                let result = AttemptResult::Aborted("the store could not open the step's stream".to_owned());
+                Err(Box::new(AttemptReport { delay: Some(STREAM_RETRY_DELAY), ..result.into() }))
+            }
+        }
     }
 
     /// Sends one request of an attempt, and returns its response as soon as the head has arrived.

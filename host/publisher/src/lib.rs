@@ -205,7 +205,7 @@ impl Publisher {
             let guard = SsrfGuard::new(networks, deny_addresses)?;
             let dialer = Dialer::new(guard, proxy.clone());
             let adapter = HttpAdapter::new(dialer, tls.clone(), *pool, Arc::clone(&response_memory), env.clone());
-            Ok(adapter.with_blobs(options.blobs.clone()).with_waits(Arc::clone(&waits)))
+            Ok(adapter.with_blobs(options.blobs.clone()).with_feeds(store.clone()).with_waits(Arc::clone(&waits)))
         };
         // URLs that a tenant or a pack has chosen get their own address guard, which decides which networks may be
         // dialled, so that they cannot reach the networks that are allowed only for the operator's destinations.

@@ -196,7 +196,7 @@ impl RunningApp {
         store.messages().set_notification_destination(config.notifications.clone());
         let retention = RetentionTask::new(options::retention(config, &store), store.clone(), env.clone());
         let rejections = RejectionLog::default();
-        self.start_monitoring(launcher, retention.clone(), rejections.clone());
+        let admin_deps = self.start_monitoring(launcher, retention.clone(), rejections);
 
         // With SQLite, any lease belongs to a process that is gone, so its work need not wait for it to expire.
         store.watchdog().end_leases_of_previous_host(env.now()).await?;
@@ -217,8 +217,10 @@ impl RunningApp {
         let timeline = self.start_timeline(launcher, &shared, publisher.clone()).await?;
         let supervisor = self.start_supervisor(launcher, &shared, guests, &publisher, &timeline).await?;
         checks::log(&checks::routes_and_destinations(config, &shared.routes, &[], &shared.secrets));
-        let (intake, sends) = self.serve_intake(launcher, &shared, rejections);
+        let (intake, sends) = self.serve_intake(launcher, &shared, admin_deps);
         let apps = intake.apps.clone();
+        let connections_max = ConnectionLimits::current(config).intake;
+        let feeds = admin::Feeds::new(config.intake.allowed_origins.clone(), connections_max, shared.directory.clone());
         self.stage.send_replace(Stage::Serving(Arc::new(admin::Services {
             supervisor: supervisor.clone(),
             timeline: timeline.clone(),
@@ -228,6 +230,7 @@ impl RunningApp {
             intake,
             destinations: shared.registry.clone(),
             sends: Arc::new(sends),
+            feeds: Arc::new(feeds),
         })));
 
         // The watchdog looks for work that is overdue without a recorded reason, and makes the components read their
@@ -253,8 +256,13 @@ impl RunningApp {
         Ok(())
     }
 
-    /// Starts the upkeep of metrics, the traffic history and the admin listener.
-    fn start_monitoring(&mut self, launcher: &Launcher, retention: RetentionTask, rejections: RejectionLog) {
+    /// Starts the upkeep of metrics, the traffic history and the admin listener. Returns the dependencies of that.
+    fn start_monitoring(
+        &mut self,
+        launcher: &Launcher,
+        retention: RetentionTask,
+        rejections: RejectionLog,
+    ) -> AdminDeps {
         let Launcher { config, metrics, env, .. } = launcher;
         let upkeep = env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone()));
         self.started.metrics_upkeep = Some(AbortOnDropHandle::new(upkeep));
@@ -274,7 +282,8 @@ impl RunningApp {
             retention,
         };
         let listener = launcher.admin.listener.clone();
-        self.started.admin = Some(Service::spawn("admin", |stop| admin::serve(listener, options, deps, stop)));
+        self.started.admin = Some(Service::spawn("admin", |stop| admin::serve(listener, options, deps.clone(), stop)));
+        deps
     }
 
     /// Loads the tenants and destinations, and opens the object store.
@@ -389,7 +398,7 @@ impl RunningApp {
         &mut self,
         launcher: &Launcher,
         shared: &Shared,
-        rejections: RejectionLog,
+        admin_deps: AdminDeps,
     ) -> (admin::IntakeRoutes, SendAdmission) {
         let options = options::intake(&launcher.config, &shared.directory);
         let listener = launcher.intake.listener.clone();
@@ -411,7 +420,8 @@ impl RunningApp {
             secrets: shared.secrets.clone(),
             apps,
             parse_manifest: |text| forebay_wasm::parse_manifest(text).ok(),
-            rejections,
+            rejections: admin_deps.rejections.clone(),
+            feeds: admin::feed_routes(admin_deps),
             env,
         };
         let sends = SendAdmission::new(options.clone(), self.store.clone());

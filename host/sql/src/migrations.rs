@@ -89,6 +89,14 @@ pub const MIGRATIONS: &[Migration] = &[
         mysql: include_str!("../../../migrations/mysql/0005_source_rules.sql"),
         postgres: include_str!("../../../migrations/postgres/0005_source_rules.sql"),
     },
+    Migration {
+        version: 6,
+        description: "run feeds",
+        compatible_from: 2,
+        sqlite: include_str!("../../../migrations/sqlite/0006_run_feeds.sql"),
+        mysql: include_str!("../../../migrations/mysql/0006_run_feeds.sql"),
+        postgres: include_str!("../../../migrations/postgres/0006_run_feeds.sql"),
+    },
 ];
 
 /// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.

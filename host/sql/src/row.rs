@@ -18,7 +18,9 @@ use forebay_core::model::ids::{
 use forebay_core::model::journal::{DeferredSteps, StartTimes};
 use forebay_core::model::lane::Blockers;
 use forebay_core::model::lineage::{Ancestry, Lineage};
-use forebay_core::model::names::{CredentialName, DestinationName, PackName, RouteName, SignalName, TenantName};
+use forebay_core::model::names::{
+    CredentialName, DestinationName, FeedName, PackName, RouteName, SignalName, TenantName,
+};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::run_status::RunStatus;
 use forebay_core::model::step::{RecordVerb, RequestOptions, StepErrorKind};
@@ -383,6 +385,7 @@ impl_column! {
     PackName as &'r str: |stored| parse(stored, "name");
     RouteName as &'r str: |stored| parse(stored, "name");
     SignalName as &'r str: |stored| parse(stored, "name");
+    FeedName as &'r str: |stored| parse(stored, "name");
     CredentialName as &'r str: |stored| parse(stored, "name");
     DestinationName as &'r str: |stored| parse(stored, "name");
     RecordVerb as &'r str: |stored| parse(stored, "verb");

@@ -12,7 +12,7 @@ use forebay_core::model::ids::{
     AuditId, BlobId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId,
 };
 use forebay_core::model::lane::Blockers;
-use forebay_core::model::names::{CredentialName, DestinationName, PackName, RouteName, TenantName};
+use forebay_core::model::names::{CredentialName, DestinationName, FeedName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::RequestOptions;
 use forebay_core::model::time::Timestamp;
@@ -120,6 +120,7 @@ impl_into_value! {
     &TenantName as Text: |name| name.as_str().to_owned();
     &PackName as Text: |name| name.as_str().to_owned();
     &RouteName as Text: |name| name.as_str().to_owned();
+    &FeedName as Text: |name| name.as_str().to_owned();
     &CredentialName as Text: |name| name.as_str().to_owned();
     &DestinationName as Text: |name| name.as_str().to_owned();
     &StorageScope as Text: |scope| scope.to_string();

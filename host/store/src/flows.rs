@@ -18,6 +18,7 @@ pub(crate) mod records;
 mod redraws;
 mod request_parts;
 pub(crate) mod resume;
+pub(crate) mod run_feed;
 pub(crate) mod runs;
 pub(crate) mod schedules;
 pub(crate) mod summary;

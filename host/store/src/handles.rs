@@ -66,6 +66,8 @@ handles! {
     retention: Retention,
     /// The detection of a database that has gone back in time, and its record.
     rewinds: RewindLog,
+    /// What flows emit and stream to those who follow their runs.
+    run_feeds: RunFeeds,
     /// Cancelling runs, finding their relatives and waiting for them.
     runs: Runs,
     /// The last tick of each schedule.

@@ -89,6 +89,12 @@ pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
 pub use flows::records::change_feed::{ChangeCursor, InvalidChangeCursor};
+pub use flows::run_feed::FeedOwner;
+pub use flows::run_feed::reader::{
+    FeedChanges, FeedItem, FollowError, InvalidRunFeedCursor, RunFeedCursor, RunFeedPage, RunFeedReader,
+};
+pub use flows::run_feed::streams::StreamWriter;
+pub use flows::run_feed::topics::READERS_PER_RUN_MAX;
 pub use flows::runs::cancel::{CancelMode, CancelRunOutcome};
 pub use flows::runs::lookup::Callback;
 pub use flows::runs::truncation::JournalTail;

@@ -13,6 +13,8 @@
 //! - A response is decoded and then masked before the caller sees any of it.
 //! - A decoder with a large window runs only while it holds a permit for that memory.
 
+mod copy;
+
 use std::borrow::Cow;
 use std::fmt;
 
@@ -26,8 +28,10 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::{self, HostPattern};
 use forebay_platform::outbound::{BodyError, DecodedBody, USER_AGENT};
 use forebay_platform::semaphore::FairPermit;
+use forebay_store::StreamWriter;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 
+use self::copy::{BodyCopy, End};
 use crate::access::{Access, Masking};
 
 /// A request of a guest or an application, without its body.
@@ -169,6 +173,7 @@ impl Exchange<'_> {
                 is_complete: false,
                 is_withheld,
                 error: None,
+                copy: None,
             },
             redirected_to: (hop.redirects > 0).then(|| visible_target(&hop, scope, access)),
             unfollowed,
@@ -274,6 +279,8 @@ pub struct ReplyBody<'a> {
     is_withheld: bool,
     /// Every later read repeats this error, because `source` would report the end of the body instead.
     error: Option<BodyError>,
+    /// Set while the body is being copied to a run's feed.
+    copy: Option<Box<BodyCopy>>,
 }
 
 impl ReplyBody<'_> {
@@ -313,7 +320,12 @@ impl ReplyBody<'_> {
         self.reserve().await;
         while !self.is_complete && self.buffer.len() as u64 <= bytes_max {
             match self.source.chunk().await {
-                Ok(Some(chunk)) => self.buffer.extend_from_slice(&chunk),
+                Ok(Some(chunk)) => {
+                    self.buffer.extend_from_slice(&chunk);
+                    if let Some(copy) = &mut self.copy {
+                        copy.text.extend(&chunk);
+                    }
+                }
                 Ok(None) => {
                     self.is_complete = true;
                     self.window = None;
@@ -328,6 +340,24 @@ impl ReplyBody<'_> {
             self.check_buffer().await?;
         }
         Ok(self.buffer.len() as u64 <= bytes_max)
+    }
+
+    /// Copies the body, of which nothing may have been read, to a stream. See [`Self::flush_copy`].
+    pub fn copy_to(&mut self, stream: StreamWriter) {
+        self.copy = (!self.is_withheld).then(|| Box::new(BodyCopy::new(stream)));
+    }
+
+    /// Returns `true` if the caller must call [`Self::flush_copy`] after each read.
+    pub fn has_copy(&self) -> bool {
+        self.copy.is_some()
+    }
+
+    /// Passes what has been read on to the stream. This may wait for the store, which is not the server's fault, and
+    /// so is not a part of [`Self::fill`].
+    pub async fn flush_copy(&mut self) {
+        if let Some(copy) = self.copy.take() {
+            self.copy = copy.flush(&self.access, if self.is_complete { End::Reached } else { End::Open }).await;
+        }
     }
 
     /// Fails if the response is withheld. This precedes every return of the buffered bytes, except as an excerpt.

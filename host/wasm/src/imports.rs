@@ -68,8 +68,8 @@ pub(super) struct CallState {
     pub(super) manifest: Arc<Manifest>,
     /// See [`Invocation::connection`].
     pub(super) connection: Option<ConnectionId>,
-    /// Whether an earlier execution has written the log lines of this segment.
-    is_replaying_journal: bool,
+    /// Whether an earlier execution has written the log lines and the emitted values of this segment.
+    pub(super) is_replaying_journal: bool,
     pub(super) log_buffer: LogBuffer,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,

@@ -20,6 +20,7 @@ use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::progress::Progress;
 use forebay_core::model::reading::Reading;
+use forebay_core::model::run_feed::EmitCounter;
 use forebay_core::model::step::Operation;
 use forebay_platform::env;
 use futures_util::FutureExt;
@@ -89,6 +90,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
         command_bytes: 0,
         started_at,
         syncs: OpenSyncs::new(invocation, &manifest),
+        emits: EmitCounter::default(),
         empty_backtrace: Some(WasmBacktrace::capture(&*store)),
     });
     let access = |blobs| BlobAccess::new(Arc::clone(blobs), invocation.event.tenant.clone());
@@ -257,6 +259,15 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
         let CallState { steps, log_buffer, .. } = store.data();
         steps.as_ref().ok_or_else(outside_run)?;
         log_buffer.set_progress(Progress::new(value).map_err(|error| Stop(bad_output(error.to_string())))?);
+        Ok(())
+    })?;
+    interface.func_wrap("emit", |mut store, (name, value): (String, Vec<u8>)| {
+        let CallState { steps, log_buffer, is_replaying_journal, .. } = store.data_mut();
+        let StepState { emits, count, .. } = steps.as_mut().ok_or_else(outside_run)?;
+        let emitted = emits.accept(&name, value, *count).map_err(|error| Stop(bad_output(error.to_string())))?;
+        if !*is_replaying_journal {
+            log_buffer.emit(emitted);
+        }
         Ok(())
     })?;
     interface.func_wrap_async("read-blob", |store, arguments| Box::new(read_blob(store, arguments)))?;

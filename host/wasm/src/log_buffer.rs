@@ -1,12 +1,14 @@
-//! Collects a guest's log lines, tags and progress until they are stored with its run.
+//! Collects a guest's log lines, tags, progress and emitted values until they are stored with its run.
 //!
 //! *Tags* are labels that a flow puts on its run, and its *progress* is a value with which it reports how far it has
-//! come. The guest's imports write all three here, and the executor includes them in the run's next commit.
+//! come. The guest's imports write all of them here, and the executor includes them in the run's next commit.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_core::model::pack::{ImportName, Manifest};
 use forebay_core::model::progress::Progress;
+use forebay_core::model::run_feed::Emitted;
 use forebay_core::model::run_log::{LogLevel, RunLog};
 use forebay_core::model::tags::{TagError, Tags};
 use forebay_core::model::time::Timestamp;
@@ -19,9 +21,17 @@ use parking_lot::Mutex;
 pub struct LogBuffer {
     lines: Option<Arc<Mutex<RunLog>>>,
     tags: Arc<Mutex<Tags>>,
-    progress: Arc<Mutex<Option<Progress>>>,
+    reports: Arc<Mutex<Reports>>,
     /// Whether the lines are also kept out of the host's log.
     pub(super) is_muted: bool,
+}
+
+/// What a flow tells those who follow its run.
+#[derive(Debug, Default)]
+struct Reports {
+    progress: Option<Progress>,
+    /// The values that are not known to be stored, by index.
+    emitted: BTreeMap<u32, Emitted>,
 }
 
 impl LogBuffer {
@@ -61,16 +71,26 @@ impl LogBuffer {
     }
 
     pub(super) fn set_progress(&self, progress: Progress) {
-        *self.progress.lock() = Some(progress);
+        self.reports.lock().progress = Some(progress);
     }
 
     /// Returns the progress that the execution has set last, whether or not that is stored.
     pub fn progress(&self) -> Option<Progress> {
-        self.progress.lock().clone()
+        self.reports.lock().progress.clone()
     }
 
-    /// Drops the lines, once they have been stored.
+    pub(super) fn emit(&self, emitted: Emitted) {
+        self.reports.lock().emitted.insert(emitted.index, emitted);
+    }
+
+    /// Returns a copy of the emitted values, in order. Like the lines, they stay here.
+    pub fn emitted(&self) -> Vec<Emitted> {
+        self.reports.lock().emitted.values().cloned().collect()
+    }
+
+    /// Drops the lines and the emitted values, once they have been stored.
     pub fn clear(&self) {
+        self.reports.lock().emitted.clear();
         if let Some(log) = &self.lines {
             *log.lock() = RunLog::default();
         }

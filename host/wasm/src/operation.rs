@@ -16,9 +16,10 @@ use forebay_core::model::form_lists::{LISTS_BYTES_MAX, LISTS_HEADER};
 use forebay_core::model::idempotence::IDEMPOTENT_HEADER;
 use forebay_core::model::ids::ParseIdError;
 use forebay_core::model::message::limits::check_content_type;
-use forebay_core::model::names::{DestinationName, RouteName, SignalName};
+use forebay_core::model::names::{DestinationName, FeedName, RouteName, SignalName};
 use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::record::{CALL_RECORDS_MAX, Reach, RecordCall, RecordRange, RecordWrite, VALUE_BYTES_MAX};
+use forebay_core::model::run_feed::STREAM_HEADER;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
 use forebay_core::model::source_rules::SourceRules;
 use forebay_core::model::step::{
@@ -202,6 +203,13 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
         return Err(invalid("has too many lists in its form and query"));
     }
     let lists = lists.map(|lists| Box::from(String::from_utf8_lossy(&lists)));
+    let stream = headers.extract_if(.., |header| header.name.eq_ignore_ascii_case(STREAM_HEADER)).last();
+    let stream = stream.map(|header| String::from_utf8_lossy(&header.value).parse::<FeedName>()).transpose();
+    let stream = stream.map_err(|error| invalid(&format!("cannot be streamed: {error}")))?;
+    let declared = manifest.destinations.iter().find(|declared| Some(&declared.name) == destination.as_ref());
+    if stream.is_some() && declared.is_some_and(|declared| !declared.statements.is_empty()) {
+        return Err(invalid("cannot be streamed, because it is a SQL statement"));
+    }
     let headers = validate_headers(headers)?;
     let report_uncertain = step.options.as_ref().is_some_and(|options| options.report_uncertain);
     let registration = step.options.as_ref().and_then(|options| options.registers.clone());
@@ -209,7 +217,7 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
         Some(options) => validate_options(options, body.len()).map_err(|problem| invalid(&problem.to_string()))?,
         None => RequestOptions::default(),
     };
-    let options = RequestOptions { is_idempotent, lists, ..options };
+    let options = RequestOptions { is_idempotent, lists, stream, ..options };
     let mut request =
         StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options };
     if let Some(registration) = registration {
@@ -244,6 +252,9 @@ fn check_registration(
     };
     if request.options.store || !request.options.attachments.is_empty() {
         return Err("and so cannot send or store a blob");
+    }
+    if request.options.stream.is_some() {
+        return Err("and so cannot be streamed: its response may have the route's secret");
     }
     let known_pointer = declared.and_then(|route| route.handshake.as_ref()?.registration_pointer());
     let pointer = pointer.or(known_pointer.map(str::to_owned));

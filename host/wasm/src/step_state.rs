@@ -9,6 +9,7 @@ use std::sync::Arc;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::journal::{Completion, operation_bytes};
 use forebay_core::model::pack::Manifest;
+use forebay_core::model::run_feed::EmitCounter;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use parking_lot::Mutex;
@@ -39,6 +40,7 @@ pub(super) struct StepState {
     /// The time on the guest's clock when the flow began.
     pub(super) started_at: Timestamp,
     pub(super) syncs: OpenSyncs,
+    pub(super) emits: EmitCounter,
     /// Attached to the error that unwinds a dropped instance. Wasmtime walks and symbolicates the stack for any error
     /// that has no backtrace.
     pub(super) empty_backtrace: Option<WasmBacktrace>,

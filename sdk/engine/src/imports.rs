@@ -42,6 +42,7 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         "shield": steps::shield,
         "tag": |Wit::<String>(tag)| steps::tag(&tag),
         "progress": |Wit::<Vec<u8>>(value)| steps::progress(&value),
+        "emit": |Wit::<String>(name), Wit::<Vec<u8>>(value)| steps::emit(&name, &value),
         "stateLimit": || Wit(steps::state_limit()),
         "next": |Wit(timer)| {
             progress::begin_segment();

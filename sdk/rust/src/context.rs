@@ -146,6 +146,19 @@ impl Context {
         Ok(())
     }
 
+    /// Adds a value to the run's feed, which applications and browsers follow.
+    ///
+    /// It is stored when the flow next waits, returns or fails. A retry or a replay that emits the same again adds
+    /// nothing. A `name` other than 1 to 63 of `a-z`, `0-9`, `-` and `_` fails the run, as does JSON of more than 16 KiB.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failure::Reject`] if the value cannot be written as JSON.
+    pub fn emit(&self, name: &str, value: &impl Serialize) -> Result<(), Failure> {
+        host::emit(name, write_json(value)?.as_bytes());
+        Ok(())
+    }
+
     /// Replaces the state of the event's source.
     ///
     /// # Errors

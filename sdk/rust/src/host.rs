@@ -7,7 +7,7 @@
 //! clock and random numbers repeat their values.
 
 use crate::bindings::forebay::connector as wire;
-pub(crate) use wire::steps::{connection, progress, state_limit, tag};
+pub(crate) use wire::steps::{connection, emit, progress, state_limit, tag};
 #[cfg(target_arch = "wasm32")]
 pub(crate) use wire::{codecs::decode_text, steps::read_blob};
 

@@ -206,6 +206,11 @@ impl<'a, R> Request<'a, R> {
         self.header("forebay-idempotent", "true")
     }
 
+    /// Copies the body of a 2xx response to this stream of the run's feed as it arrives. The flow still gets all of it.
+    pub fn stream(self, name: &str) -> Self {
+        self.header("forebay-stream", name)
+    }
+
     /// Fails with [`StepErrorKind::Uncertain`] instead of repeating or holding an attempt that may have taken effect.
     ///
     /// Use it if the flow can look for the result before it tries again.

@@ -437,6 +437,13 @@ impl TestHost {
         Some(serde_json::from_slice(&bytes(&run["progress"])).expect("the progress should match the type"))
     }
 
+    /// Returns the values that flows have [emitted](crate::Context::emit) under `name` so far, run by run. Panics if one
+    /// does not match `T`.
+    pub fn emitted<T: DeserializeOwned>(&self, name: &str) -> Vec<T> {
+        let pairs = self.runs().iter().flat_map(|run| list(&run["emitted"])).filter(|pair| pair[0] == name);
+        pairs.map(|pair| serde_json::from_slice(&bytes(&pair[1])).expect("the value should match the type")).collect()
+    }
+
     /// Returns the lines that flows have logged so far, run by run.
     pub fn logged(&self) -> Vec<(Level, String)> {
         let lines = self.runs().iter().flat_map(|run| list(&run["log"]));

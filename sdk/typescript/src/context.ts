@@ -308,6 +308,16 @@ export class Context<State = unknown> {
     this.#steps.host.progress(encodeJson(value, "progress"));
   }
 
+  /**
+   * Adds a value to the run's feed, which applications and browsers follow.
+   *
+   * It is stored when the flow next waits, returns or fails. A retry or a replay that emits the same again adds nothing.
+   * A `name` other than 1 to 63 of `a-z`, `0-9`, `-` and `_` fails the run, as does JSON of more than 16 KiB.
+   */
+  emit(name: string, value: unknown = null): void {
+    this.#steps.host.emit(toKey(name), encodeJson(value, "value"));
+  }
+
   /** Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name. */
   setTimer(name: string, due: Due, payload?: unknown): void {
     checkDue(due);

@@ -117,6 +117,7 @@ export interface StepHost {
   shield(isShielded: boolean): void;
   tag(tag: string): void;
   progress(value: Uint8Array): void;
+  emit(name: string, value: Uint8Array): void;
   stateLimit(): number | null;
   now(): number;
 }

@@ -8,7 +8,7 @@ import { ambient } from "./ambient.js";
 import type { HostResponse, Outcome, Scope } from "./contract.js";
 import { Failure, STEP, StepError, latestRequest } from "./failure.js";
 import { type DeliveryOptions, Payload, type RequestOptions } from "./http.js";
-import { IDEMPOTENT, REDIRECT_STATUSES, toHostOptions, toListsHeader, toRequest } from "./http.js";
+import { IDEMPOTENT, REDIRECT_STATUSES, toHostOptions, toListsHeader, toRequest, toStreamHeader } from "./http.js";
 import { type Part, copyBytes, partsOf, readParts } from "./parts.js";
 import type { Response } from "./payload.js";
 import type { Steps } from "./steps.js";
@@ -95,6 +95,7 @@ export class Destination {
       const request = toRequest(method, path, options, attachments, lists);
       if (lists?.length) request.headers.push(toListsHeader(lists));
       if (options.idempotent) request.headers.push(IDEMPOTENT);
+      if (options.stream != null) request.headers.push(toStreamHeader(options.stream));
       const val = { destination, request, options: toHostOptions(options, isManual, attachments) };
       const sent: Sent = { method, destination };
       if (allow || isManual) sent.allow = isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow;

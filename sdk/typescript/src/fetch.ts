@@ -11,7 +11,7 @@ import { TEXT_TYPE } from "./body.js";
 import type { Attachment, HostRequest, Outcome } from "./contract.js";
 import { StepError, latestRequest } from "./failure.js";
 import { FetchHeaders, findHeader, toHostHeaders } from "./headers.js";
-import { IDEMPOTENT, REDIRECT_STATUSES, toHostOptions } from "./http.js";
+import { IDEMPOTENT, REDIRECT_STATUSES, toHostOptions, toStreamHeader } from "./http.js";
 import { type Part, attachParts } from "./parts.js";
 import { type RequestState, toRequestState } from "./request.js";
 import { FetchResponse } from "./response.js";
@@ -75,6 +75,7 @@ function send(sent: RequestState, parts: Part[] | undefined): Promise<FetchRespo
   const body = parts ? attachParts(parts, attachments) : NO_BODY;
   const request = { method: sent.method, path: sent.url, headers: FetchHeaders.toHost(sent.headers), body };
   if (sent.forebay?.idempotent) request.headers.push(IDEMPOTENT);
+  if (sent.forebay?.stream != null) request.headers.push(toStreamHeader(sent.forebay.stream));
   const options = toHostOptions(sent.forebay ?? NO_OPTIONS, sent.redirect !== "follow", attachments);
   const val = { destination: null, request, options };
   const read = sent.redirect === "error" ? readUnlessRedirect : readResponse;

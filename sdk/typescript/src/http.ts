@@ -119,6 +119,11 @@ export interface DeliveryOptions {
    * flow can look for the result before it tries again.
    */
   reportUncertain?: boolean;
+  /**
+   * The name of a stream of the run's feed, to which the host copies the body of a 2xx response as it arrives. The flow
+   * still gets the whole response.
+   */
+  stream?: string;
   /** Keep the body of a 2xx response in the object store, even if it is within `limits.response_kib`. */
   store?: boolean;
   /**
@@ -162,6 +167,16 @@ export const IDEMPOTENT: Header = { name: "forebay-idempotent", value: encodeLat
  * @internal
  */
 export const toListsHeader = (lists: string[]): Header => ({ name: "forebay-lists", value: encode(lists.join("&")) });
+
+/**
+ * Returns the header that carries the option `stream` to the host. It is not sent.
+ *
+ * @internal
+ */
+export function toStreamHeader(name: string): Header {
+  if (typeof name !== "string") throw Failure.reject('`stream` must be the name of a stream, such as "answer"');
+  return { name: "forebay-stream", value: encode(name) };
+}
 
 /**
  * Encodes headers and a body. The parts of a `Blob` that are in the host's object store are added to `attachments`, for

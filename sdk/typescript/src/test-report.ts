@@ -15,6 +15,8 @@ export type TestRequest = HttpRequest & {
   connection?: string;
   /** The whole URL, unless only the operator knows that of the destination. `path` is relative to the latter. */
   url?: string;
+  /** The stream of the run's feed to which its response is copied. */
+  stream?: string;
   /** Whether the flow has aborted the request after this attempt began, and before another one did. */
   isAborted: boolean;
 };
@@ -61,6 +63,7 @@ export interface Report {
     successor: number | null;
     tags: string[];
     progress: Base64 | null;
+    emitted: [string, Base64][];
     log: [string, string][];
   }[];
   requests: (WireContent & {
@@ -69,6 +72,7 @@ export interface Report {
     method: string;
     path: string;
     url: string | null;
+    stream: string | null;
     is_aborted: boolean;
   })[];
   signals: { name: string; key: string }[];
@@ -102,9 +106,9 @@ export function readPayload({ headers = [], body = "" }: WireContent): Payload {
 
 /** @internal */
 export function readRequest(sent: Report["requests"][number]): TestRequest {
-  const { to, connection, method, path, url } = sent;
+  const { to, connection, method, path, url, stream } = sent;
   const request = { to, method, path, url: url ?? undefined, isAborted: sent.is_aborted };
-  return Object.assign(readPayload(sent), request, connection ? { connection } : {});
+  return Object.assign(readPayload(sent), request, connection ? { connection } : {}, stream ? { stream } : {});
 }
 
 const readDue = ({ after, at }: WireDue): Due | undefined => (at === undefined ? after : new Date(at));

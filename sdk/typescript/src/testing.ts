@@ -346,6 +346,15 @@ export class TestRun {
     return progress === null ? undefined : readJson(progress);
   }
 
+  /** What its flow and its successors have added to the feed with `ctx.emit`, in order. */
+  get emitted(): { name: string; value: unknown }[] {
+    const emitted = [];
+    for (let run: TestRun | undefined = this; run; run = run.successor) {
+      for (const [name, value] of run.#run.emitted) emitted.push({ name, value: readJson(value) });
+    }
+    return emitted;
+  }
+
   /** Its latest successor, or itself. */
   get #last(): TestRun {
     let last: TestRun = this;

@@ -17,6 +17,7 @@ mod flow;
 mod guest;
 mod hostile;
 mod intake;
+mod live;
 mod load;
 mod neighbours;
 mod outbound;
@@ -53,6 +54,7 @@ Examples:
   forebay-bench waiting --pack steps.fpk
   forebay-bench runs --pack scripted.fpk --parts signals,answers
   forebay-bench direct
+  forebay-bench live --pack scripted.fpk
   forebay-bench edit-loop
   forebay-bench drain --items 100000
   forebay-bench claim --json
@@ -92,6 +94,8 @@ enum Benchmark {
     Runs(runs::Arguments),
     /// Measure the time that a direct call adds to a request
     Direct(direct::Arguments),
+    /// Measure how soon a streamed response reaches the readers of its run's feed, and their memory
+    Live(live::Arguments),
     /// Compare the CPU time of a paged sync into PostgreSQL with that of a plain Node.js script
     Sync(sync::Arguments),
     /// Measure the time in `forebay dev` from saving a TypeScript file until the new code answers a webhook
@@ -161,6 +165,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Waiting(args) => waiting::run(args, env).await,
         Benchmark::Runs(args) => runs::run(args, env).await,
         Benchmark::Direct(args) => direct::run(args, env).await,
+        Benchmark::Live(args) => live::run(args, env).await,
         Benchmark::Sync(args) => sync::run(args, env).await,
         Benchmark::EditLoop(args) => edit_loop::run(args, env).await,
         Benchmark::Drain(args) => drain::run(args, env).await,

@@ -12,6 +12,7 @@ mod children;
 mod collecting;
 mod deploys;
 mod drill;
+mod feed;
 mod holds;
 mod one_id;
 mod ordinary_code;

@@ -9,8 +9,9 @@ use anyhow::Context;
 use bytes::Bytes;
 use forebay_platform::{env, local_hosts, net};
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, Request, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 
@@ -54,7 +55,12 @@ impl Connection {
     }
 
     /// Sends a request and reads the entire response.
-    pub async fn send(&mut self, mut request: Request<Full<Bytes>>) -> anyhow::Result<HttpResponse> {
+    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> anyhow::Result<HttpResponse> {
+        HttpResponse::collect(self.begin(request).await?).await
+    }
+
+    /// Sends a request, and returns as soon as the head of the response has arrived.
+    pub async fn begin(&mut self, mut request: Request<Full<Bytes>>) -> anyhow::Result<Response<Incoming>> {
         // Benchmarks must not pay for a lookup with each webhook.
         let is_admin = ["/api/", "/metrics", "/readyz"].iter().any(|path| request.uri().path().starts_with(path));
         if is_admin && !request.headers().contains_key(AUTHORIZATION) {
@@ -64,13 +70,16 @@ impl Connection {
             }
         }
         self.sender.ready().await?;
-        let (head, body) = self.sender.send_request(request).await?.into_parts();
-        let body = body.collect().await?.to_bytes();
-        Ok(HttpResponse { status: head.status, headers: head.headers, body })
+        Ok(self.sender.send_request(request).await?)
     }
 }
 
 impl HttpResponse {
+    pub(crate) async fn collect(response: Response<Incoming>) -> anyhow::Result<Self> {
+        let (head, body) = response.into_parts();
+        Ok(Self { status: head.status, headers: head.headers, body: body.collect().await?.to_bytes() })
+    }
+
     /// Parses the body as JSON.
     pub fn json(&self) -> anyhow::Result<serde_json::Value> {
         serde_json::from_slice(&self.body).with_context(|| format!("{} response is not JSON", self.status))

@@ -10,6 +10,7 @@ pub mod clock;
 pub mod database;
 pub mod deployment;
 pub mod disk;
+pub mod feed;
 pub mod github;
 pub mod hostile;
 pub mod http;

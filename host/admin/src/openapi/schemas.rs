@@ -55,6 +55,10 @@ impl Schemas {
                 json!({"application/json": {"schema": schema}})
             }
             Content::Text(content_type) => json!({*content_type: {"schema": {"type": "string"}}}),
+            Content::Events(events) => {
+                let events = self.content(name, events)["application/json"]["schema"].take();
+                json!({"text/event-stream": {"schema": {"type": "string"}, "x-events": events}})
+            }
             Content::Binary => json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}),
         }
     }

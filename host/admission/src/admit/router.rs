@@ -21,7 +21,8 @@ use super::{Intake, Target};
 
 /// Every method reaches the handlers, so that each rejection is counted and has intake's own form.
 pub(super) fn new(intake: Arc<Intake>) -> Router {
-    Router::new().route("/in/{*route}", any(webhook)).fallback(link_or_callback).with_state(intake)
+    let feeds = intake.feeds.clone();
+    Router::new().route("/in/{*route}", any(webhook)).fallback(link_or_callback).with_state(intake).merge(feeds)
 }
 
 async fn webhook(

@@ -186,6 +186,7 @@ impl Harness {
             apps,
             parse_manifest: |text| forebay_wasm::parse_manifest(text).ok(),
             rejections: RejectionLog::default(),
+            feeds: axum::Router::new(),
             env,
         };
         let intake = metrics::with_local_recorder(&recorder, || Intake::new(setup.options, deps));

@@ -13,6 +13,7 @@ use forebay_core::model::lineage::Lineage;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::RouteName;
 use forebay_core::model::progress::Progress;
+use forebay_core::model::run_feed::Emitted;
 use forebay_core::model::run_log::LogSegment;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::source_rules::SourceRules;
@@ -54,6 +55,8 @@ pub(crate) struct HostedRun {
     pub(crate) tags: Tags,
     /// The progress that its flow has reported last, or else that of its predecessor.
     pub(crate) progress: Option<Progress>,
+    /// The values that its flow has emitted.
+    pub(crate) emitted: Vec<Emitted>,
     /// For each wait that has received a signal, that signal's time of arrival and sequence number.
     pub(super) arrivals: Arrivals,
     /// Its outstanding requests that are not in flight. Its timer stands still while there are any.
@@ -138,6 +141,7 @@ impl HostedRun {
             log: BTreeMap::new(),
             tags: Tags::default(),
             progress: None,
+            emitted: Vec::new(),
             arrivals: Arrivals::new(),
             rerun,
             calls_readers,
@@ -243,6 +247,7 @@ impl HostedRun {
             created_at: self.created_at,
             trace: FlowTrace { steps, outcome, is_cancelled, waiting },
             replay_difference: self.replay_difference,
+            emitted: self.emitted,
         }
     }
 
@@ -287,7 +292,7 @@ impl MemoryHost {
 
     /// Executes a run until it ends or suspends, and applies what it commits.
     pub(super) async fn execute(&mut self, index: RunIndex) {
-        let HostedRun { rerun, journal, arrivals, log, tags, progress, fired_at, outcome: None, .. } =
+        let HostedRun { rerun, journal, arrivals, log, tags, progress, emitted, fired_at, outcome: None, .. } =
             &mut self.runs[index]
         else {
             return;
@@ -301,6 +306,8 @@ impl MemoryHost {
         }
         log.extend(rerun.log.lines().into_segments().map(|segment| (segment.number, segment)));
         *tags = rerun.log.tags();
+        let known = emitted.last().map(|last| last.index);
+        emitted.extend(rerun.log.emitted().into_iter().filter(|value| Some(value.index) > known));
         if let Some(latest) = rerun.log.progress() {
             *progress = Some(latest);
         }

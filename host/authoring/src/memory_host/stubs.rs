@@ -17,7 +17,7 @@ use forebay_core::model::blob::Blob;
 use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionNumber, Roster};
 use forebay_core::model::header::Header;
 use forebay_core::model::journal::{Reception, StepOutcome};
-use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, FeedName, TenantName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::step::{Operation, StepError, StepErrorKind, StepKind, StepRequest, StepResponse};
 use forebay_core::model::time::Timestamp;
@@ -62,6 +62,8 @@ pub(crate) struct SentRequest {
     /// The body, with the contents of its attachments.
     pub(crate) body: Bytes,
     pub(crate) step: Option<StepKey>,
+    /// The stream of the run's feed to which its response is copied.
+    pub(crate) stream: Option<FeedName>,
     /// Whether the flow has aborted the request after this attempt began, and before another one did.
     pub(crate) is_aborted: bool,
 }
@@ -275,6 +277,7 @@ impl Stubs {
             headers: with_content_type(request.headers.clone(), &request.content_type),
             body: self.blobs.splice(request),
             step: Some(step),
+            stream: request.options.stream.clone(),
             is_aborted: false,
         });
         let name = self.name_of(operation, manifest);
@@ -329,6 +332,7 @@ impl Stubs {
             headers: header_list(&request.headers),
             body: request.body.clone(),
             step: None,
+            stream: None,
             is_aborted: false,
         });
         let stub = self.next(call.reader.name.as_str()).ok_or_else(|| {

@@ -31,6 +31,7 @@ pub(super) fn report(host: &MemoryHost, submitted: Range<RunIndex>) -> Value {
             "url": sent.url,
             "headers": headers(&sent.headers),
             "body": BASE64.encode(&sent.body),
+            "stream": sent.stream,
             "is_aborted": sent.is_aborted,
         })
     });
@@ -94,6 +95,7 @@ fn run(run: &HostedRun) -> Value {
         "successor": run.family.successor,
         "tags": run.tags.as_slice(),
         "progress": run.progress.as_ref().map(|progress| BASE64.encode(progress.json())),
+        "emitted": Value::from_iter(run.emitted.iter().map(|emitted| json!([emitted.name, BASE64.encode(&emitted.value)]))),
         "log": Vec::from_iter(run.log.values().cloned().flat_map(LogSegment::into_lines)),
     })
 }

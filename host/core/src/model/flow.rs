@@ -18,6 +18,7 @@ use super::journal::{Effect, JournalUpdate, RecordedInput};
 use super::names::{CredentialName, RouteName};
 use super::progress::Progress;
 use super::record::{Record, RecordId};
+use super::run_feed::Emitted;
 use super::run_log::RunLog;
 use super::step::Relation;
 use super::tags::Tags;
@@ -49,6 +50,8 @@ pub struct FlowChanges {
     pub tags: Tags,
     /// Replaces the stored progress.
     pub progress: Option<Progress>,
+    /// What the flow has emitted since its last commit. The store ignores the values that it already has.
+    pub emitted: Vec<Emitted>,
     /// What its guest has needed so far, if one has run.
     pub usage: Option<GuestUsage>,
     /// The apps that its pack uses. If the tenant has connected another account at one of them since the run began, the
@@ -115,6 +118,7 @@ impl FlowChanges {
         steps.chain(old_state).chain(new_state).chain(self.result.as_ref().map(Bytes::len)).sum::<usize>()
             + self.log.bytes()
             + self.progress.as_ref().map_or(0, |progress| progress.json().len())
+            + self.emitted.iter().map(Emitted::bytes).sum::<u64>() as usize
             + self.read_bytes_max() as usize
     }
 

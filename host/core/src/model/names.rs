@@ -149,6 +149,11 @@ name!(
     "signal"
 );
 name!(
+    /// Name of an emitted value or a stream in a run's feed, such as `answer`.
+    FeedName,
+    "value or stream"
+);
+name!(
     /// Name of a pack's batch reader.
     ReaderName,
     "reader"

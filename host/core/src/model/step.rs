@@ -16,7 +16,7 @@ use super::blob::{Attachment, Blob};
 use super::connection::ConnectionId;
 use super::destination::StepTimeouts;
 use super::header::Header;
-use super::names::{DestinationName, RouteName, SecretName};
+use super::names::{DestinationName, FeedName, RouteName, SecretName};
 use super::signal::SignalAddress;
 use super::source_rules::SourceRules;
 use super::time::Due;
@@ -374,6 +374,9 @@ pub struct RequestOptions {
     /// Set if a sync helper of the SDKs executes this statement.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncPurpose>,
+    /// The [stream](super::run_feed) to which the host copies the body of a 2xx response as it arrives.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<FeedName>,
 }
 
 /// The connections of a request that are not its run's own.

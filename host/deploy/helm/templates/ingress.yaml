@@ -18,7 +18,7 @@ spec:
     - host: {{ quote .Values.ingress.host }}
       http:
         paths:
-          {{- range list "/in" "/callbacks" "/connect" }}
+          {{- range list "/in" "/callbacks" "/connect" "/runs" }}
           - path: {{ . }}
             pathType: Prefix
             backend:

@@ -108,6 +108,17 @@ impl Store {
         self.writer.submit(Request::Operation, operation).await.map(downcast)
     }
 
+    /// Like [`Store::write_rows`], for a write that a running step waits for.
+    pub(crate) async fn write_for_run<A: Send + 'static>(
+        &self,
+        name: &'static str,
+        rows: usize,
+        apply: impl Apply<A>,
+    ) -> Result<A, StoreError> {
+        let operation = Operation::new(name, WriteClass::Finish, rows, apply);
+        self.writer.submit(Request::Operation, operation).await.map(downcast)
+    }
+
     /// Locks the messages `ids`, lets `apply` change them and saves them. It runs again if the transaction is retried.
     pub(crate) async fn command<A: Send + 'static>(
         &self,

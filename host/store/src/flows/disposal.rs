@@ -1,5 +1,5 @@
-//! Deletes journals, together with the runs' inputs and logs. Retention calls this when it deletes a run, or *prunes*
-//! it: keeps the run, but at most one of its steps. That step has the flow's response to its webhook, which a duplicate
+//! Deletes journals, together with the runs' inputs, logs and feeds. Retention calls this when it deletes a run, or
+//! *prunes* it: keeps the run, but at most one of its steps. That step has the flow's response to its webhook, which a duplicate
 //! of the webhook must still get.
 //!
 //! A journal can have 100,000 steps, so this works in pages. The transaction that deletes or prunes a run handles a
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use forebay_core::model::ids::WorkItemId;
 use forebay_sql::{Query, ReadBatch, SqlError, columns, query};
 
-use super::request_parts;
+use super::{request_parts, run_feed};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
@@ -99,10 +99,14 @@ pub(crate) async fn delete(tx: &mut Transaction<'_>, journals: Vec<Disposal>) ->
     let mut listed = Vec::new();
     let mut short = Vec::new();
     let mut partial = Vec::new();
+    let mut texts = Vec::new();
     for &Disposal { id, bytes, kept_step } in &journals {
         if bytes > SHORT_BYTES_MAX || long.contains(&id) {
             listed.push(query!(LIST, work_item_id = id, kept_step = kept_step.map_or(-1, i64::from)));
-        } else if let Some(kept_step) = kept_step {
+            continue;
+        }
+        texts.extend((bytes > 0).then(|| run_feed::delete_text(id)));
+        if let Some(kept_step) = kept_step {
             partial.push(query!(DELETE_PAGE, id, last = SHORT_STEPS_MAX, kept_step));
         } else {
             short.push(query!(DELETE_STEPS, work_item_id = id));
@@ -113,6 +117,8 @@ pub(crate) async fn delete(tx: &mut Transaction<'_>, journals: Vec<Disposal>) ->
     connection.buffer(journals.iter().map(|journal| query!(DELETE_INPUTS, work_item_id = journal.id)));
     connection.buffer(with_content.iter().map(|&work_item_id| query!(DELETE_WAITS, work_item_id)));
     connection.buffer(with_content.iter().map(|&work_item_id| query!(DELETE_LOGS, work_item_id)));
+    connection.buffer(with_content.iter().copied().map(run_feed::delete_entries));
+    connection.buffer(texts);
     connection.buffer(listed);
     Ok(())
 }
@@ -139,13 +145,21 @@ async fn delete_page(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) -> Result<(
         connection.buffer(sizes.last().into_iter().flat_map(|&(last, _)| delete_through(id, last, kept_step)));
         if sizes.len() < PAGE_ROWS {
             // If a pruned run has been deleted while it was listed, its steps have gone without their parts.
-            connection.buffer([request_parts::delete(id, 0..u32::MAX), query!(UNLIST, work_item_id = id)]);
+            connection.buffer([
+                request_parts::delete(id, 0..u32::MAX),
+                run_feed::delete_text(id),
+                query!(UNLIST, work_item_id = id),
+            ]);
         }
     }
     Ok(())
 }
 
 /// Returns the writes that delete the steps up to `last`, apart from `kept_step`, which is never a request.
-fn delete_through(id: WorkItemId, last: u32, kept_step: i64) -> [Query; 2] {
-    [query!(DELETE_PAGE, id, last, kept_step), request_parts::delete(id, 0..last + 1)]
+fn delete_through(id: WorkItemId, last: u32, kept_step: i64) -> [Query; 3] {
+    [
+        query!(DELETE_PAGE, id, last, kept_step),
+        request_parts::delete(id, 0..last + 1),
+        run_feed::delete_text_through(id, last),
+    ]
 }

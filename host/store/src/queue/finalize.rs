@@ -68,7 +68,7 @@ use crate::flows::records::LockedRecords;
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        created_at,
+        created_at, coalesce(chain_id, id) AS chain_id,
         tags, coalesce(length(progress), 0) AS progress_bytes, origin, woken AS is_woken, wake_at, has_timers, accounts,
         (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
         CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
@@ -82,6 +82,7 @@ row_struct! {
     struct LockedItem {
         ordinal: i64,
         id: WorkItemId,
+        chain_id: WorkItemId,
         event_id: EventId,
         tenant: TenantName,
         scope: Scope,

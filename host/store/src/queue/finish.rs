@@ -130,7 +130,7 @@ pub enum Disposition {
         run_after: Timestamp,
         /// Whether later items in the lane may overtake this one.
         leaves_lane: bool,
-        /// Only the log, the tags, the progress and the usage.
+        /// Only the log, the tags, the progress, the emitted values and the usage.
         changes: Option<Box<FlowChanges>>,
     },
     /// The execution failed permanently.
@@ -139,8 +139,8 @@ pub enum Disposition {
         failure: Failure,
         /// Whether the lane continues without this item.
         leaves_lane: bool,
-        /// Only the log, the tags, the progress, the usage, and the input that the flow saw, for reproducing the
-        /// failure.
+        /// Only the log, the tags, the progress, the emitted values, the usage, and the input that the flow saw, for
+        /// reproducing the failure.
         changes: Option<Box<FlowChanges>>,
     },
     /// Reverts the claim, except for the epoch increment. If the item was executed, nothing of that is recorded.
@@ -279,11 +279,13 @@ impl Finish {
         matches!(self.authority, FinishAuthority::Continuation(_)) || !self.admissions.is_empty()
     }
 
-    /// Returns the number of items, messages, outcomes and effects. An *effect* is a step that the store itself carries
-    /// out, such as starting a child.
+    /// Returns the number of items, messages, outcomes, emitted values and effects. An *effect* is a step that the store
+    /// itself carries out, such as starting a child.
     pub(crate) fn rows(&self) -> usize {
         let effects = self.changes().flat_map(|changes| &changes.journal).map(|journal| journal.effects.len());
-        1 + self.followers.len() + self.messages().count() + self.outcomes().count() + effects.sum::<usize>()
+        let emitted = self.changes().map(|changes| changes.emitted.len());
+        let others: usize = effects.chain(emitted).sum();
+        1 + self.followers.len() + self.messages().count() + self.outcomes().count() + others
     }
 
     /// Returns the total body size of the emitted messages, steps and state.

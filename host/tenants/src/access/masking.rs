@@ -75,6 +75,16 @@ impl Access {
         if self.route_secrets.is_empty() { self.partial_bytes_max() } else { 2 * self.partial_bytes_max() }
     }
 
+    /// Returns the length of the longest secret that is masked.
+    pub(crate) fn secret_bytes_max(&self) -> usize {
+        self.secrets().chain(self.short_secrets()).map(str::len).max().unwrap_or(0)
+    }
+
+    /// Returns `true` if a secret that is masked contains `byte`.
+    pub(crate) fn is_in_a_secret(&self, byte: u8) -> bool {
+        self.secrets().chain(self.short_secrets()).any(|secret| secret.as_bytes().contains(&byte))
+    }
+
     /// Returns the length of the longest incomplete copy of a secret.
     fn partial_bytes_max(&self) -> usize {
         self.secrets().map(|secret| secret.len() - 1).max().unwrap_or(0)

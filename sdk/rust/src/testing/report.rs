@@ -27,6 +27,8 @@ pub struct SentRequest {
     pub headers: Vec<Header>,
     /// Its body, including the content of blobs.
     pub body: Vec<u8>,
+    /// The stream of the run's feed to which its response is copied.
+    pub stream: Option<String>,
     /// Whether the flow has dropped the request after this attempt began, and before another one did.
     pub is_aborted: bool,
 }
@@ -94,6 +96,7 @@ pub(super) fn request(sent: &Value) -> SentRequest {
         path: text(&sent["path"]),
         headers: headers(&sent["headers"]),
         body: bytes(&sent["body"]),
+        stream: sent["stream"].as_str().map(str::to_owned),
         is_aborted: sent["is_aborted"] == true,
     }
 }

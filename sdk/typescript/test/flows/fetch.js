@@ -196,3 +196,14 @@ test("a flow's limits are renewed while it reads a long stream of events", async
   host.respond("api", 200, { body: "x".repeat(70_000), headers: { "content-type": "text/event-stream" }, delayMs: 5 });
   assert.deepEqual([await resultOf(host), host.runs[0].steps.length], [[32_768, 32_768, 4_464], 3]);
 });
+
+test("fetch names its stream in an option, also that of a Request", async () => {
+  const host = new TestHost({
+    async run() {
+      await fetch(API, { forebay: { stream: "first" } });
+      await fetch(new Request(API, { forebay: { stream: "second" } }));
+    },
+  });
+  await host.respond(API, 200).respond(API, 200).flow(event({}));
+  assert.deepEqual(host.requests.map(({ stream }) => stream), ["first", "second"]);
+});

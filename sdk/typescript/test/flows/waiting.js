@@ -368,3 +368,26 @@ test("progress is no step, and stays with the run and its ID", async () => {
   await assert.rejects(run.finish(), /the progress is 1025 bytes/);
   assert.deepEqual(run.progress, { done: 2 });
 });
+
+test("emitted values and the names of streams are no steps, and a replay repeats neither", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      ctx.emit("stage", { at: 1 });
+      await ctx.destination("api").get("", { stream: "answer" });
+      await ctx.sleep(days(1));
+      ctx.emit("done");
+      return ctx.continueAs("next");
+    },
+    flows: {
+      async next(ctx) {
+        ctx.emit("stage", { at: 1 });
+        ctx.emit("Stage", 2);
+      },
+    },
+  }).respond("api", 200);
+  const run = await host.begin(event({}));
+  await assert.rejects(run.finish(), /`Stage` is not a valid value or stream name/);
+  const stage = { name: "stage", value: { at: 1 } };
+  assert.deepEqual(run.emitted, [stage, { name: "done", value: null }, stage]);
+  assert.deepEqual([host.requests[0].stream, host.requests[0].header("forebay-stream")], ["answer", undefined]);
+});

@@ -178,7 +178,8 @@ async fn runs_wait_for_forty_days_through_retention_and_a_kill() -> anyhow::Resu
 async fn pruned_run_keeps_its_answer_and_is_not_taken_for_one_without_steps() -> anyhow::Result<()> {
     let ageing = AgeingHost::start("", "").await?;
     let host = &ageing.host;
-    let question = json!({"ops": [{"respond": {"status": 201, "body": "hello"}}, post("/answered")]});
+    let streamed = json!({"call": {"method": "POST", "path": "/answered", "headers": {"forebay-stream": "answer"}}});
+    let question = json!({"ops": [{"respond": {"status": 201, "body": "hello"}}, streamed]});
     host.webhook("answering", &question).await?;
     let first = host
         .begin(json!([post("/pay"), {"log": "paid"}, continue_with(&json!([post("/next"), {"result": 7}]))]))
@@ -190,8 +191,10 @@ async fn pruned_run_keeps_its_answer_and_is_not_taken_for_one_without_steps() ->
     wait::until("all have ended", async || host.unfinished().await, |runs| *runs == 0).await?;
     ageing.go_to_day(2).await?;
     assert_eq!(host.show(&first).await?["step_count"], 2);
+    assert_eq!([host.count("run_feed").await?, host.count("run_feed_chunk").await?], [1, 1]);
 
     ageing.go_to_day(4).await?;
+    assert_eq!([host.count("run_feed").await?, host.count("run_feed_chunk").await?], [0, 0]);
     assert_eq!([host.count("step").await?, host.count("run_log").await?], [2, 0], "the response and the failure stay");
     let pruned = host.show(&first).await?;
     assert_eq!([&pruned["journal_pruned"], &pruned["latest_execution"]], [&json!(true), &json!(last)]);

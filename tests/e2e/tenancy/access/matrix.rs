@@ -37,7 +37,7 @@ const POLICY: &[(&str, bool, &str)] = &[
         "metrics stats list_shards get_clock list_packs peek_queue list_bindings show_cutover list_tenants",
     ),
     ("monitor", true, "list_rejections list_events show_event list_messages show_message list_lanes"),
-    ("monitor", true, "list_runs show_run show_execution"),
+    ("monitor", true, "list_runs show_run show_execution follow_run create_run_token"),
     ("monitor", true, "list_credentials show_credential list_connections show_connection list_routes"),
     ("monitor", true, "list_destinations show_destination show_tenant list_secrets list_schedules"),
     ("read", false, "list_legacy_events"),
@@ -62,7 +62,8 @@ const POLICY: &[(&str, bool, &str)] = &[
 const ALSO_ADMITTED: [(&str, &str); 3] =
     [("show_tenant", "application"), ("list_packs", "deploy"), ("preview_pack", "deploy")];
 /// The operations that the role `send` may also call, but only for runs that it may start.
-const FOR_STARTERS: [&str; 4] = ["list_runs", "show_run", "cancel_run", "resolve_run"];
+const FOR_STARTERS: [&str; 6] =
+    ["list_runs", "show_run", "follow_run", "create_run_token", "cancel_run", "resolve_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
 const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
 /// The operations that a tenant's token may call only for its own runs, messages and destinations.

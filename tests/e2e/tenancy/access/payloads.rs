@@ -43,6 +43,7 @@ async fn reading_a_payload_is_audited() -> anyhow::Result<()> {
         ("export_fixture", format!("events/{}/fixture", id(&event))),
         ("show_execution", format!("executions/{}?journal=true", id(&event["runs"][0]))),
         ("show_run", format!("runs/{}", id(&event["runs"][0]))),
+        ("follow_run", format!("runs/{}/events", id(&event["runs"][0]))),
         ("list_runs", "runs?tenant=demo".to_owned()),
         ("show_message", format!("messages/{}", id(&event["messages"][0]))),
         ("show_record", "record?tenant=demo&pack=scripted&kind=state&key=k".to_owned()),

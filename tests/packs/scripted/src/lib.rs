@@ -205,6 +205,8 @@ enum Op {
     Log(String),
     Tag(String),
     Progress(Value),
+    /// Emits this name and value. The value `{callback}` stands for the latest callback URL.
+    Feed(String, Value),
     /// Fails permanently unless the `value` setting is this.
     RejectUnless(String),
     /// Fails until this attempt.
@@ -583,6 +585,10 @@ impl Scope<'_, '_> {
             Op::Emit(destination) => ctx.send(Message::json(destination, results)?),
             Op::Tag(tag) => ctx.tag(tag),
             Op::Progress(value) => ctx.progress(value)?,
+            Op::Feed(name, value) if value == "{callback}" => {
+                ctx.emit(name, &self.callback.borrow().as_ref().map(Callback::url))?;
+            }
+            Op::Feed(name, value) => ctx.emit(name, value)?,
             Op::Log(line) => log::info(line),
             Op::RejectUnless(value) if config::get("value").as_ref() != Some(value) => {
                 return Err(Failure::reject("scripted rejection"));

@@ -254,3 +254,17 @@ fn progress_passes_to_a_successor() {
     assert!(output.is_ok(), "{output:?}");
     assert_eq!(host.progress::<u32>(), Some(1));
 }
+
+#[cfg_attr(test, test)]
+fn emitted_values_and_streams_are_reported_once() {
+    let mut host = TestHost::new().respond("api", 200, &1);
+    let output = flow!(host, 0, |ctx| {
+        ctx.emit("stage", &1)?;
+        ctx.destination("api").get("/").stream("answer").await?;
+        ctx.sleep(SECOND * 3_600).await?;
+        ctx.emit("stage", &2)
+    });
+    assert!(output.is_ok(), "{output:?}");
+    assert_eq!(host.emitted::<u32>("stage"), [1, 2]);
+    assert_eq!(host.requests()[0].stream.as_deref(), Some("answer"));
+}

@@ -167,6 +167,7 @@ const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
   emit: ({ ctx, results }, destination: string) => ctx.send(destination, { json: results }),
   tag: ({ ctx }, tag: string) => ctx.tag(tag),
   progress: ({ ctx }, value) => ctx.progress(value),
+  feed: ({ ctx }, [name, value]: [string, unknown]) => ctx.emit(name, value),
   log: (_, line: string) => console.info(line),
   reject_unless(_, value: string) {
     if (config.get("value") !== value) throw Failure.reject("scripted rejection");

@@ -46,6 +46,7 @@ pub fn describe_metrics() {
     forebay_sql::gauges::describe();
     crate::operations::health::describe();
     crate::commit::rewind::describe();
+    crate::flows::run_feed::describe();
 }
 
 /// Maximum number of attempts for a transaction that keeps conflicting.

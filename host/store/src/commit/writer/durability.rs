@@ -39,6 +39,8 @@ use crate::commit::transaction::feeds::{FeedUpdate, FeedUpdates};
 use crate::commit::transaction::milestone::Milestone;
 use crate::delivery::sharding::ShardId;
 use crate::error::StoreError;
+use crate::flows::run_feed::streams::LiveStreams;
+use crate::flows::run_feed::topics::Topics;
 use crate::flows::runs::waiters::Waiters;
 use crate::queue::survey::{ChangedWork, WorkSignals};
 
@@ -65,6 +67,10 @@ pub(crate) struct Notifiers {
     pub(crate) hosts: watch::Sender<Vec<HostId>>,
     /// The callers that wait for runs.
     pub(crate) runs: Arc<Waiters>,
+    /// The readers of runs' feeds.
+    pub(crate) topics: Arc<Topics>,
+    /// The text that those readers can have before it is stored.
+    pub(crate) streams: Arc<LiveStreams>,
     /// The subscribers on other hosts.
     pub(crate) peers: Arc<Peers>,
     /// The services that poll.
@@ -77,8 +83,20 @@ impl Notifiers {
         let work = Arc::default();
         let [gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
         let hosts = watch::Sender::default();
+        let topics = Arc::new(Topics::new(Arc::clone(&clock)));
         let runs = Arc::new(Waiters::new(clock));
-        Self { work, feeds, gates, resources, hosts, runs, peers: Arc::default(), activity: Arc::default() }
+        Self {
+            work,
+            feeds,
+            gates,
+            resources,
+            hosts,
+            runs,
+            topics,
+            streams: Arc::default(),
+            peers: Arc::default(),
+            activity: Arc::default(),
+        }
     }
 
     /// Returns `true` if the shard's feed has a subscriber.
@@ -106,6 +124,7 @@ impl Notifiers {
             self.activity.record_change();
         }
         self.runs.wake(&changes.milestones);
+        self.topics.poll_soon(changes.milestones.iter().map(|(run, _)| *run));
         for (shard, update) in changes.feeds.iter() {
             // Only the owner of a shard subscribes to its feed. Without a subscriber here, it may be another host.
             if !self.notify_feed(*shard, update.clone()) {

@@ -292,7 +292,7 @@ impl Registry {
 }
 
 /// Returns the time of a waiter's next poll. It is a multiple of a power of two, so that waiters share their polls.
-fn next_poll(since: Duration, now: Duration, poll_ms_min: u64) -> Duration {
+pub(crate) fn next_poll(since: Duration, now: Duration, poll_ms_min: u64) -> Duration {
     let age_ms = now.saturating_sub(since).as_millis() as u64;
     let now_ms = now.as_millis() as u64;
     let interval_ms = (age_ms / POLLS_PER_AGE).next_power_of_two().clamp(poll_ms_min, POLL_MS_MAX);

@@ -78,7 +78,8 @@ pub(super) fn dispositions(finish: &mut Finish) -> impl Iterator<Item = (WorkIte
 
 /// Returns a failure that keeps only the diagnostics of `changes`.
 pub(super) fn refuse(changes: &mut FlowChanges, message: &str) -> Disposition {
-    let FlowChanges { input, began_at, log, tags, progress, usage, .. } = std::mem::take(changes);
-    let changes = FlowChanges { input, began_at, log, tags, progress, usage, ..FlowChanges::default() }.boxed();
+    let FlowChanges { input, began_at, log, tags, progress, emitted, usage, .. } = std::mem::take(changes);
+    let changes =
+        FlowChanges { input, began_at, log, tags, progress, emitted, usage, ..FlowChanges::default() }.boxed();
     Disposition::Dead { failure: Failure::new(FailureClass::AccountChanged, message), leaves_lane: true, changes }
 }

@@ -85,7 +85,7 @@ pub(super) struct ItemUpdate {
     journal_bytes: u64,
     /// The size of the input and reads that this execution records outside the journal.
     input_bytes: usize,
-    /// The change of the size of the log.
+    /// The change of the size of the log and the feed.
     pub(super) log_bytes: i64,
     /// Replaces the stored progress.
     progress: Option<Bytes>,

@@ -13,6 +13,7 @@ use crate::commit::transaction::milestone::Milestone;
 use crate::flows::journal::{Admissions, FinishedStep};
 use crate::flows::logs::StoredLogs;
 use crate::flows::records::LockedRecords;
+use crate::flows::run_feed::{self, Additions};
 use crate::flows::{self, RunChanges};
 use crate::queue::handoff::{self, Handoff};
 use crate::queue::promotion::LockedLanes;
@@ -38,6 +39,7 @@ impl Plan<'_> {
             tx.usage.add(&tenant, usage);
         }
         write_logs(tx, logs, &mut updates);
+        write_feeds(tx, &mut updates).await?;
         let successors = write_items(tx, updates, finished, admissions, lanes, states, handoffs).await?;
         messages.save(tx).await?;
         // A message with an action is a timer. The blobs (stored response bodies) that its input names must be kept for
@@ -57,6 +59,28 @@ fn write_logs(tx: &mut Transaction<'_>, mut logs: StoredLogs, updates: &mut [Ite
         }
     }
     logs.write(tx);
+}
+
+/// Adds to the feeds of the runs of `updates`, tells each by how much its own has grown, and wakes their readers.
+async fn write_feeds(tx: &mut Transaction<'_>, updates: &mut [ItemUpdate]) -> Result<(), SqlError> {
+    let mut additions = Vec::new();
+    for ItemUpdate { row, changes, .. } in &*updates {
+        let added =
+            changes.as_ref().and_then(|run| Additions::of(row.chain_id, row.id, row.event_id, &run.changes, run.now));
+        let has_progress = changes.as_ref().is_some_and(|run| run.changes.progress.is_some());
+        // Readers know a run by its first WorkItem, so the milestones of a later one do not reach them.
+        if added.is_some() || has_progress || row.chain_id != row.id {
+            tx.milestones.push((row.chain_id, Milestone::Reported));
+        }
+        additions.extend(added);
+    }
+    if !additions.is_empty() {
+        let sizes = Box::pin(run_feed::append(tx, additions)).await?;
+        for update in updates {
+            update.log_bytes += sizes.get(&update.row.id).map_or(0, |bytes| bytes.cast_signed());
+        }
+    }
+    Ok(())
 }
 
 /// Writes the updates and the lanes. Returns each item that a handoff has claimed, with the index of its finish

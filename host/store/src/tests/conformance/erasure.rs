@@ -162,6 +162,10 @@ async fn insert_other_rows(fixture: &Fixture, tenant: &TenantName) {
         "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
          SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
+        "run_feed (chain_id, number, work_item_id) \
+         SELECT id, 1, (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1)",
+        "run_feed_chunk (work_item_id, step_number, end_offset, opened_at, content) \
+         SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 16, 0, id",
         "scoped_feed (tenant, pack, created_at, last_number, pruned_number, last_round) SELECT tenant, 'p', 0, 0, 0, 0",
         "erasure (chain_id, tenant) SELECT id, tenant",
         "erased_event (key_hash, payload_hash, source_hash, id, receipt_id, tenant, pack, generation, erased_at) \

@@ -45,7 +45,8 @@ fn spread() -> Value {
     json!({"ops": [
         tag(MARKER),
         {"log": MARKER},
-        call(&format!("/500,{MARKER}")),
+        {"feed": ["note", MARKER]},
+        {"call": {"path": format!("/500,{MARKER}"), "headers": {"forebay-stream": "answer"}}},
         {"call": {"path": path, "store": true}},
         child(&json!([grandchild, {"result": MARKER}])),
         start(&json!([call(&path), {"reject_unless": MARKER}])),
@@ -82,6 +83,8 @@ async fn erasure_leaves_no_trace_even_if_its_host_is_killed() -> anyhow::Result<
     for place in [
         "event.source_key",
         "lane.key",
+        "run_feed.",
+        "run_feed_chunk.",
         "run_log.",
         "run_tag.",
         "step.",

@@ -4,8 +4,8 @@
 //! of a signal have its key and body. A holder's replays have inherited those steps.
 //!
 //! Inputs are erased at once, because a journal replay compares only their digests. An outcome is replaced with an error,
-//! and the holder's log and failure, which may quote it, go too. An unfinished holder needs the outcome for its journal
-//! replays, though. The Event's tombstone then names that holder, and retention returns to it once it has ended.
+//! and the holder's log, feed and failure, which may quote it, go too. An unfinished holder needs the outcome for its
+//! journal replays, though. The Event's tombstone then names that holder, and retention returns to it once it has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,7 @@ use super::PAGE_ROWS;
 use super::family::Member;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
+use crate::flows::run_feed;
 use crate::handles::Retention;
 
 /// Replaces the reason for which a holder has failed.
@@ -215,6 +216,7 @@ async fn erase_steps(
     tx.connection.buffer(outcomes);
     if has_outcomes {
         tx.connection.buffer([query!(ERASE_REASON, run, reason = ERASED_REASON), query!(ERASE_LOG, run)]);
+        tx.connection.buffer([run_feed::delete_entries(run), run_feed::delete_text(run)]);
     }
     Ok(has_outcomes)
 }

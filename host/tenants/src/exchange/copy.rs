@@ -1,0 +1,133 @@
+//! Copies a response to its run's feed as it arrives, masked and as text.
+//!
+//! The end of what has arrived may be the start of a secret, so it is kept back. No secret spans whitespace that it
+//! does not contain, so all that precedes such a *separator* is safe at once. Server-sent events and lines of JSON thus
+//! pass without delay. Keeping back only what matches a secret would let a sender whose input the server quotes guess
+//! it, byte by byte.
+
+use bytes::Bytes;
+use forebay_store::StreamWriter;
+
+use crate::access::Access;
+
+/// Masking a short secret as a word looks at this many bytes around it.
+const WORD_CONTEXT_BYTES: usize = 3;
+
+/// The copy of one response.
+pub(super) struct BodyCopy {
+    writer: StreamWriter,
+    pub(super) text: MaskedText,
+}
+
+impl BodyCopy {
+    pub(super) fn new(writer: StreamWriter) -> Self {
+        Self { writer, text: MaskedText::default() }
+    }
+
+    /// Writes what is safe to show. Returns `None` once the copy has ended.
+    pub(super) async fn flush(mut self: Box<Self>, access: &Access, end: End) -> Option<Box<Self>> {
+        let text = &mut self.text;
+        let text = access.offload_masking(text.window.len(), || text.take(access, end)).await?;
+        self.writer.write(&text).await;
+        if end == End::Open {
+            return Some(self);
+        }
+        self.writer.finish().await;
+        None
+    }
+}
+
+/// Whether more of a body may follow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    Open,
+    Reached,
+}
+
+/// Turns the parts of a body into masked text.
+#[derive(Default)]
+pub(super) struct MaskedText {
+    /// Unmasked bytes. The first `taken` have been returned, and stay because a secret may have begun in them.
+    window: Vec<u8>,
+    taken: usize,
+}
+
+impl MaskedText {
+    pub(super) fn extend(&mut self, bytes: &[u8]) {
+        self.window.extend_from_slice(bytes);
+    }
+
+    /// Returns the text that no later byte can change, or `None` if the response is withheld.
+    fn take(&mut self, access: &Access, end: End) -> Option<String> {
+        let Self { window, taken } = self;
+        let reach = access.secret_bytes_max();
+        let is_separator = |byte: &u8| byte.is_ascii_whitespace() && !access.is_in_a_secret(*byte);
+        let mut cut = window.len();
+        if end == End::Open {
+            let unsafe_from = cut.saturating_sub(reach).max(*taken);
+            cut = unsafe_from + window[unsafe_from..].iter().rposition(is_separator).map_or(0, |index| index + 1);
+        }
+        if access.must_withhold(window) {
+            return None;
+        }
+        let masked = access.mask(Bytes::copy_from_slice(window));
+        if end == End::Open {
+            cut -= incomplete_character_bytes(&masked[*taken..cut]);
+        }
+        let text = String::from_utf8_lossy(&masked[*taken..cut]).into_owned();
+        let dropped = cut.saturating_sub(reach + WORD_CONTEXT_BYTES);
+        window.drain(..dropped);
+        *taken = cut - dropped;
+        Some(text)
+    }
+}
+
+/// Returns the length of the start of a UTF-8 sequence with which `bytes` end.
+fn incomplete_character_bytes(bytes: &[u8]) -> usize {
+    let is_incomplete =
+        |tail: &[u8]| str::from_utf8(tail).is_err_and(|error| error.valid_up_to() == 0 && error.error_len().is_none());
+    (1..=bytes.len().min(3)).find(|length| is_incomplete(&bytes[bytes.len() - length..])).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hiding(secrets: &[&str]) -> Access {
+        let mut access = Access::default();
+        for secret in secrets {
+            access.hide((*secret).to_owned());
+        }
+        access
+    }
+
+    #[test]
+    fn every_division_of_a_body_gives_the_text_that_the_flow_gets() {
+        let body =
+            "é sk-0123456789abcdef€sk-0123456789abcdef pin7 spin7 pin77\n😀two words in a key%20pin7 sk-01".as_bytes();
+        for secrets in [&["sk-0123456789abcdef", "pin7", "two words in a key"][..], &["pin7"], &[]] {
+            let access = hiding(secrets);
+            let expected = String::from_utf8(access.mask(Bytes::copy_from_slice(body)).into()).unwrap();
+            for size in 1..body.len() {
+                let mut masker = MaskedText::default();
+                let mut text = String::new();
+                for part in body.chunks(size) {
+                    masker.extend(part);
+                    text += &masker.take(&access, End::Open).unwrap();
+                }
+                text += &masker.take(&access, End::Reached).unwrap();
+                assert_eq!(text, expected, "parts of {size} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn a_line_passes_at_once_and_a_guess_is_not_confirmed() {
+        let access = hiding(&["sk-0123456789abcdef"]);
+        for rest in ["sk-01", "xy-01"] {
+            let mut masker = MaskedText::default();
+            masker.extend(format!("data: 1\n\n{rest}").as_bytes());
+            assert_eq!(masker.take(&access, End::Open).unwrap(), "data: 1\n\n");
+        }
+    }
+}
