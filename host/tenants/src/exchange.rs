@@ -14,6 +14,7 @@
 //! - A decoder with a large window runs only while it holds a permit for that memory.
 
 mod copy;
+mod parts;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -32,6 +33,7 @@ use forebay_store::StreamWriter;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 
 use self::copy::{BodyCopy, End};
+pub use self::parts::BodyParts;
 use crate::access::{Access, Masking};
 
 /// A request of a guest or an application, without its body.

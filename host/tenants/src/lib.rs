@@ -58,7 +58,7 @@ pub use self::credentials::{
 };
 pub use self::destinations::TENANT_KEYS;
 pub use self::encryption_check::{EncryptionCheck, check_encryption};
-pub use self::exchange::{Exchange, ExchangeError, Judgement, MatchedRule, Reply, ReplyBody};
+pub use self::exchange::{BodyParts, Exchange, ExchangeError, Judgement, MatchedRule, Reply, ReplyBody};
 pub use self::hosts::HostConfiguration;
 use self::keyring::Keyring;
 pub use self::lifecycle::TenantUpdate;

@@ -16,7 +16,7 @@ use forebay_core::model::message::{AfterAttempt, MessageKind};
 use forebay_core::model::url::{self, HostPattern};
 use forebay_platform::secrets::Secret;
 use forebay_store::{Backoff, Payload};
-use forebay_tenants::{Access, Exchange, ExchangeError, Judgement, Reply};
+use forebay_tenants::{Access, BodyParts, Exchange, ExchangeError, Judgement, Reply};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Method};
 use tokio::sync::{mpsc, oneshot};
@@ -102,7 +102,7 @@ impl Relay {
         let end = tokio::select! {
             biased;
             () = parts.closed() => return,
-            end = stream(&attempt, &mut reply, &parts) => end,
+            end = stream(&attempt, reply.body.into(), &parts) => end,
         };
         drop(permit);
         drop(parts.send(end.map(|()| None).map_err(|cause| lost(&method, cause))).await);
@@ -239,13 +239,16 @@ impl Relay {
 /// Hands the rest of a body to `parts`. The error says why it is incomplete.
 async fn stream(
     attempt: &Attempt<'_>,
-    reply: &mut Reply<'_>,
+    mut body: BodyParts<'_>,
     parts: &mpsc::Sender<Result<Option<Bytes>, RelayError>>,
 ) -> Result<(), String> {
     loop {
-        let part = attempt.timer.limit(reply.body.chunk()).await.map_err(|_| "the response has stalled".to_owned())?;
+        let part = attempt.timer.limit(body.read()).await.map_err(|_| "the response has stalled".to_owned())?;
         let Some(part) = part.map_err(|error| error.to_string())? else { return Ok(()) };
         attempt.timer.receive(part.len() as u64);
+        if part.is_empty() {
+            continue;
+        }
         // The listener ends a response that is read too slowly.
         let _pause = attempt.timer.pause();
         parts.send(Ok(Some(part))).await.map_err(|_| "the caller has left".to_owned())?;

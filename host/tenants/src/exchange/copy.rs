@@ -59,6 +59,12 @@ impl MaskedText {
 
     /// Returns the text that no later byte can change, or `None` if the response is withheld.
     fn take(&mut self, access: &Access, end: End) -> Option<String> {
+        self.take_bytes(access, end, incomplete_character_bytes)
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Like [`Self::take`], for any bytes. `unfinished` says how many more to keep back at the end of an open body.
+    pub(super) fn take_bytes(&mut self, access: &Access, end: End, unfinished: fn(&[u8]) -> usize) -> Option<Bytes> {
         let Self { window, taken } = self;
         let reach = access.secret_bytes_max();
         let is_separator = |byte: &u8| byte.is_ascii_whitespace() && !access.is_in_a_secret(*byte);
@@ -72,13 +78,13 @@ impl MaskedText {
         }
         let masked = access.mask(Bytes::copy_from_slice(window));
         if end == End::Open {
-            cut -= incomplete_character_bytes(&masked[*taken..cut]);
+            cut -= unfinished(&masked[*taken..cut]);
         }
-        let text = String::from_utf8_lossy(&masked[*taken..cut]).into_owned();
+        let safe = masked.slice(*taken..cut);
         let dropped = cut.saturating_sub(reach + WORD_CONTEXT_BYTES);
         window.drain(..dropped);
         *taken = cut - dropped;
-        Some(text)
+        Some(safe)
     }
 }
 
