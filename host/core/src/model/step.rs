@@ -25,6 +25,7 @@ use crate::named_enum;
 
 /// What a step does. It has been validated against the manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "most operations are requests")]
 pub enum Operation {
     /// Sends an HTTP request.
     Request(StepRequest),
