@@ -14,7 +14,6 @@ use http::{HeaderMap, HeaderName, Method, StatusCode};
 use macro_rules_attribute::apply;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Verdict;
 use super::delay::{exhausted_quota, retry_after};
@@ -27,7 +26,7 @@ pub const PREFIX_BYTES_MAX: usize = 16 * 1024;
 const TEXT_BYTES_MAX: usize = 200;
 
 /// Says what some responses mean. It tests `header`, or the value at `pointer`, or else the text of the body.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ResponseRule {
     /// The statuses that the rule applies to.
