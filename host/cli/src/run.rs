@@ -7,6 +7,7 @@ mod control;
 mod erase;
 mod replay;
 mod show;
+mod step;
 
 use clap::Subcommand;
 use forebay_api as api;
@@ -49,6 +50,7 @@ blocked behind a head are only counted. Executors that prefer a queue class clai
 Examples:
   forebay run show run_019a…
   forebay run show run_019a… --from-step 200
+  forebay run show run_019a… --step 3
   forebay run show --pack github --limit 5";
 
 /// Subcommands of `forebay run`.

@@ -34,6 +34,9 @@ pub(crate) struct Options {
     /// Show 100 children from this step on
     #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
     from_child: Option<u32>,
+    /// Show only this step, with its whole request and response; needs the role `read`
+    #[arg(long, value_name = "N", requires = "id", conflicts_with_all = ["pack", "from_step", "from_child"])]
+    step: Option<u32>,
 }
 
 pub(super) async fn run(id: WorkItemId, options: Options, host: &HostArguments) -> Result<(), CliError> {
@@ -48,6 +51,9 @@ pub(super) async fn run(id: WorkItemId, options: Options, host: &HostArguments) 
     } else {
         id
     };
+    if let Some(number) = options.step {
+        return super::step::show(&client, execution_id, number, host).await;
+    }
     let query = Query::new(format!("/api/v1/executions/{execution_id}"))
         .param("from_step", options.from_step)
         .param("from_child", options.from_child);
@@ -327,7 +333,7 @@ fn format_wait(api::Wait { kind, target, key, .. }: &api::Wait) -> String {
 }
 
 /// Formats what a step does. Further lines have its outcome or what it is waiting for, and its failed attempts.
-fn format_step(step: &api::Step) -> String {
+pub(super) fn format_step(step: &api::Step) -> String {
     let verb = step.method.as_deref().unwrap_or(step.kind.as_str());
     let words = [verb, &step.target, step.path.as_deref().unwrap_or_default()];
     let title = Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ");

@@ -141,3 +141,38 @@ async fn guest_log_has_a_rate_per_tenant() -> anyhow::Result<()> {
     assert_eq!(log.matches("neighbour").count(), 500);
     Ok(())
 }
+
+/// `run show --step` prints what the journal shows to its token, and no character that steers a terminal.
+#[tokio::test(flavor = "multi_thread")]
+async fn step_is_printed_with_its_request_and_response() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let url = format!("http://{}/?token=s3cr3t-of-the-url", harness.sink.address());
+    root.expect(200, "PUT destinations/api", json!({"url": url})).await;
+    let headers = HeaderMap::from_iter([(http::header::ETAG, "v7".parse()?)]);
+    let body = format!("paid\u{1b}[2J\u{9b}\nresponse: HTTP 500 {url}").into();
+    harness.sink.set_reply(Reply::Custom { status: StatusCode::CREATED, headers, body });
+    let call = json!({"method": "POST", "path": "/pay?a=1", "body": "amount=7", "headers": {"x-note": "urgent"}});
+    let event = script(&harness, &root, json!([{"sleep": 1}, {"call": call}])).await?;
+    let command = format!("run show {}", id(&event["runs"][0]));
+
+    let (_, text) = root.cli(&format!("{command} --step 1"));
+    for line in ["request: POST api /pay?a=1", "  x-note: urgent", "  amount=7", "response: HTTP 201", "  etag: v7"] {
+        assert!(text.lines().any(|shown| shown == line), "{line} in {text}");
+    }
+    assert_eq!(text.matches("\nresponse:").count(), 1, "{text}");
+    let (_, json) = root.cli(&format!("{command} --step 1 --json"));
+    let step: Value = serde_json::from_str(&json)?;
+    assert!(step["response"]["body"]["data"].as_str().unwrap().starts_with("paid\u{1b}[2J\u{9b}"), "{step}");
+    for output in [text, json] {
+        assert!(!output.contains(['\u{1b}', '\u{9b}']) && !output.contains("s3cr3t"), "{output}");
+    }
+
+    let (_, hidden) = root.create_token("own --role read --tenant demo").cli(&format!("{command} --step 1"));
+    assert!(hidden.contains("hidden from this token") && !hidden.contains("paid"), "{hidden}");
+    let monitor = root.create_token("monitor --role monitor");
+    for (client, step, reason) in [(&root, 2, "has no step 2: it has 2 steps"), (&monitor, 1, "the role `read`")] {
+        let (code, error) = client.cli(&format!("{command} --step {step}"));
+        assert!(code != 0 && error.contains(reason), "{error}");
+    }
+    Ok(())
+}
