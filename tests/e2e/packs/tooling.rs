@@ -426,6 +426,20 @@ async fn drain_blames_the_changed_write_of_a_race() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn drain_shows_the_old_body_against_the_new() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    let pay = json!({"call": {"to": "sink", "method": "POST", "path": "/pay", "body": "amount=7{setting};"}});
+    start_waiting(&host, "k", json!([{"race": [wait_for("a"), pay]}, wait_for("b")]), 3).await?;
+    cli(&host, "pack install new.fpk --activate").await?;
+    let report = cli(&host, "pack drain scripted@1 --to 2 --dry-run").await?;
+    assert!(report.contains("POST /pay to sink"), "{report}");
+    for (sign, body) in [('-', "amount=7;"), ('+', "amount=72;")] {
+        assert!(report.lines().any(|line| line.trim_start().starts_with(sign) && line.contains(body)), "{report}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
     let changed = run(&host, json!([write("/pay{setting}"), {"reject_unless": "2"}]), 1).await?;

@@ -271,7 +271,7 @@ struct Call {
     /// Like `path`.
     url: Option<String>,
     headers: BTreeMap<String, String>,
-    /// May contain `{callback}`, the latest callback URL.
+    /// May contain `{setting}`, and `{callback}`: the latest callback URL.
     body: Option<String>,
     blob: Option<Range>,
     multipart: Vec<Part>,
@@ -664,6 +664,7 @@ impl Scope<'_, '_> {
         }
         if let Some(body) = &call.body {
             let body = body.replace("{callback}", self.callback.borrow().as_ref().map_or("", Callback::url));
+            let body = body.replace("{setting}", &config::get("value").unwrap_or_default());
             request = request.body("text/plain", body);
         }
         if let Some(range) = call.blob {
