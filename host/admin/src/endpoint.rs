@@ -29,7 +29,6 @@ use forebay_platform::env;
 use forebay_platform::quota::Quota;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::RequestShares;
-use http::Method;
 use http::request::Parts;
 use tokio::time::{timeout, timeout_at};
 
@@ -40,10 +39,10 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::{Query, WaitTime, read_json};
 use crate::operation::{Class, Content, Operation};
-use crate::redact;
 use crate::responses::ResponseBudget;
 use crate::scope::{self, Caller, Role, Scope};
 use crate::waits::{Waits, wait_for_end};
+use crate::{redact, run_access};
 
 /// Maximum number of concurrent requests of [`Class::Operator`]. Excess requests receive `503`.
 pub(crate) const REQUESTS_MAX: usize = 32;
@@ -287,26 +286,36 @@ impl Endpoint {
         if caller.serves_customers() {
             self.confine_to_customers(caller, tenant.as_ref(), parts).map_err(denied)?;
         }
-        // The role `send` is enough only for the runs that an application could have started, so a caller that lacks
-        // the operation's regular role is checked against this run. The handler of a list filters the runs itself.
+        // The role `send` is enough only for some runs, so a caller that lacks the operation's regular role is checked
+        // against this one. The handler of a list filters the runs itself.
         if operation.limited_role == Some(Role::Send)
             && operation.scope == Scope::Run
             && caller.check(operation.role, operation.scope).is_err()
-            && !scope::admits_starter(
-                deps,
-                scope::run_in_path(deps, parts).await?,
-                if operation.only_reads { &Method::GET } else { &operation.method },
-            )
-            .await?
         {
-            let reason = format!(
-                "token `{}` may not do this with the run: it reads and cancels only runs that the API has started for \
-                 a flow in the pack's `api.flows`, and reads those of connections' schedules",
-                caller.name
-            );
-            return Err(denied(ApiError::Forbidden(reason)));
+            self.confine_to_own_runs(parts).await?;
         }
         Ok(tenant)
+    }
+
+    /// Fails unless the roles that the caller has in the run's tenant let it follow or control the run `{id}`.
+    async fn confine_to_own_runs(&self, parts: &mut Parts) -> Result<(), ApiError> {
+        let deps = &self.deps;
+        let caller = Caller::from_request_parts(parts, deps).await?;
+        let id = scope::run_in_path(deps, parts).await?;
+        let (is_allowed, rule) = if !self.operation.only_reads {
+            let rule = "controls only runs that the API has started for a flow in the pack's `api.flows`";
+            (run_access::is_controlled_by_starter(deps, id).await?, rule)
+        } else if caller.has_role(Role::Connect) {
+            let rule = "reads only the runs of offered flows and schedules and of connections' flows, their \
+                        descendants, and those that cause notifications";
+            (run_access::follows(deps, &caller, id).await?, rule)
+        } else {
+            (run_access::follows(deps, &caller, id).await?, "reads only the runs of offered flows and schedules")
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        Err(denied(ApiError::Forbidden(format!("token `{}` may not do this with the run: it {rule}", caller.name))))
     }
 
     /// Checks an application's request again without the role `application`, unless it is about a customer.

@@ -40,6 +40,7 @@ mod operation;
 mod redact;
 mod relay;
 mod responses;
+mod run_access;
 mod scope;
 mod tenant_rights;
 #[cfg(test)]

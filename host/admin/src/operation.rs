@@ -63,7 +63,7 @@ pub(crate) struct Operation {
     /// Role that a token needs, or `None` if any token will do.
     pub(crate) role: Option<Role>,
     pub(crate) scope: Scope,
-    /// A second role that also suffices. `send` does so only for the runs that an application could have started, and
+    /// A second role that also suffices. `send` does so only for the runs that `run_access` names, and
     /// `connect` only for what belongs to a connection.
     pub(crate) limited_role: Option<Role>,
     /// The options that need more rights than the operation itself.
@@ -304,7 +304,7 @@ impl Operation {
         Self { limited_role: Some(role), ..self }
     }
 
-    /// Also allows the role `send`, for the runs that it could have started. An application can then follow and cancel its
+    /// Also allows the role `send`, for the runs that `run_access` names. An application can then follow and cancel its
     /// own work without seeing the webhooks. The handler of a list must leave out the other runs.
     pub(crate) fn admits_starters(self) -> Self {
         Self { limited_role: Some(Role::Send), ..self }

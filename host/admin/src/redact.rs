@@ -16,7 +16,7 @@
 //! withholding all of those would leave nothing to see. A child's failure is withheld from a tenant, because it may
 //! quote a destination that the parent never called.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use axum::body::{Body, to_bytes};
 use axum::response::Response;
@@ -30,11 +30,11 @@ use forebay_store::StoredRun;
 use forebay_supervisor::Recording;
 use http::header::CONTENT_TYPE;
 
-use crate::callback_mask;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::feed::EVENT_STREAM;
 use crate::scope::{Caller, Role};
+use crate::{callback_mask, run_access};
 
 const WITHHELD: &str = "(hidden from the tokens of a tenant, because it may quote a shared destination)";
 const NEEDS_READ: &str = "(hidden from tokens without the role `read`)";
@@ -210,29 +210,32 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
 
 /// Returns runs as `caller` may see them. The class of an error is never hidden.
 ///
-/// A token with the role `send` sees the result, error and progress of the runs that it may start, even without `read`.
+/// A token with the role `send` sees the result, error and progress of the runs that it follows, even without `read`.
 /// Unlike an execution, a run shows no other payloads.
 pub(crate) async fn runs(
     deps: &AdminDeps,
     caller: &Caller,
     stored: Vec<StoredRun>,
 ) -> Result<Vec<api::ListedRun>, ApiError> {
-    let mut offers = Vec::new();
-    if caller.only_monitors() && caller.has_role(Role::Send) {
-        offers = deps.services()?.supervisor.offers(None).await?;
+    let mut followed = BTreeSet::new();
+    if caller.only_monitors()
+        && let Some(follower) = run_access::follower(deps, caller, None).await?
+    {
+        let runs = Vec::from_iter(stored.iter().map(|run| (run.listed.run.execution_id, &run.start)));
+        followed = deps.store.queries().followed(&follower, &runs).await?;
     }
     let mut runs = Vec::new();
     let mut with_diagnostics = Vec::new();
-    for StoredRun { mut listed, start, .. } in stored {
+    for StoredRun { mut listed, .. } in stored {
         // An application's list must not have the runs of the operator's own tenants.
         let is_starter = !caller.serves_customers()
             || caller.has_role_in(deps.services()?.resources().tenants(), &listed.run.tenant, Role::Send);
         if !is_starter && !caller.has_role(Role::Monitor) {
             continue;
         }
-        // Only a monitor needs this check. Any other token without `read` has been admitted only for runs that it may
-        // start.
-        if caller.only_monitors() && !(is_starter && start.is_offered(&offers)) {
+        // Only a monitor needs this check. Any other token without `read` has been admitted only for runs that it
+        // follows.
+        if caller.only_monitors() && !(is_starter && followed.contains(&listed.run.execution_id)) {
             listed.source_key = None;
             listed.tags.clear();
             listed.run.result = None;

@@ -30,8 +30,8 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
 use forebay_tenants::Author;
+use http::Uri;
 use http::request::Parts;
-use http::{Method, Uri};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -277,17 +277,6 @@ pub(crate) fn not_a_customer(tenant: &TenantName) -> ApiError {
         "tenant `{tenant}` is in the host's configuration, where the role `application` does not apply. To use it \
          anyway, create the token with `--tenant {tenant}`, or with `--role application,send,connect`"
     ))
-}
-
-/// Returns `true` if the role `send` suffices for a request about the run `id`.
-///
-/// That role may read every run that it could have started, now or when the run began: the runs of the flows in
-/// `api.flows`, and those of the schedules that work for a tenant's account at a provider. It may cancel only the
-/// former, because the run of a schedule belongs to the pack, even if an application has requested it.
-pub(crate) async fn admits_starter(deps: &AdminDeps, id: WorkItemId, method: &Method) -> Result<bool, ApiError> {
-    let start = deps.store.queries().run_start(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?;
-    let offers = deps.services()?.supervisor.offers(Some(&start.pack)).await?;
-    Ok(if method.is_safe() { start.is_offered(&offers) } else { start.is_offered_flow(&offers) })
 }
 
 /// Returns the run `{id}` of a request.

@@ -97,7 +97,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("show_settings", ""),
     ("patch_settings", "overrides"),
     ("list_schedules", "connection"),
-    ("patch_schedule", "name connection paused every_seconds"),
+    ("patch_schedule", "name connection paused every_seconds cron time_zone"),
     // Its configuration.
     ("list_destinations", "tenant"),
     ("show_destination", ""),
@@ -255,8 +255,7 @@ async fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiE
         let id = ScheduleId { tenant: run.tenant.clone(), pack: run.pack.clone(), name: run.route.clone() };
         let connection = deps.store.queries().run(run.id).await?.and_then(|stored| stored.listed.run.connection);
         let own = services.resources().schedule_override(&id, connection.as_ref());
-        // A schedule without an `app` is the operator's.
-        return Ok(schedule.app.is_some() && !own.is_paused_by_operator);
+        return Ok(manifest.offers_schedule(schedule) && !own.is_paused_by_operator);
     }
     Ok(manifest.api.flows.contains(&run.route) || manifest.routes.iter().any(|route| route.path == run.route))
 }

@@ -1,7 +1,7 @@
 //! Request and response types for the schedules of one tenant.
 //!
-//! A pack's manifest declares its schedules, each of which starts a run at every *tick*. It can be paused, or given another
-//! period, for a tenant or for one of its connections.
+//! A pack's manifest declares its schedules, each of which starts a run at every *tick*. It can be paused, or given other
+//! times, for a tenant or for one of its connections.
 
 use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::names::{CredentialName, RouteName};
@@ -30,10 +30,17 @@ pub struct TenantSchedule {
     pub state: ScheduleState,
     /// When it ticks, such as `every 3600 s`.
     pub cadence: String,
-    /// The period of the tenant or connection, or null if the manifest's cadence applies.
+    /// The period of the tenant or connection, if it has its own.
     pub every_seconds: Option<u32>,
-    /// Which of `paused` and `every_seconds` an operator has set. Only an operator can change them, or run the schedule
-    /// while `paused` is among them.
+    /// Its own cron expression.
+    pub cron: Option<String>,
+    /// Its own time zone.
+    pub time_zone: Option<String>,
+    /// Whether the application and the tenant may control it, because it has an `app` or is in `api.schedules`.
+    #[serde(default)]
+    pub offered: bool,
+    /// The keys of a change that an operator has fixed. Only an operator can change them, or run the schedule while
+    /// `paused` is among them.
     #[serde(default)]
     pub operator_keys: Vec<String>,
     /// When its next run starts, or null unless it is active.
@@ -65,7 +72,26 @@ pub struct ScheduleUpdate {
     pub connection: Option<String>,
     /// Whether it is paused. If it has missed any ticks when it is resumed, it runs once.
     pub paused: Option<bool>,
-    /// The period in seconds. 0 restores the manifest's cadence, or for a connection that of its tenant.
+    /// The period in seconds, which replaces any `cron`. 0 removes it, so that the manifest's cadence applies again, or
+    /// for a connection that of its tenant.
     #[schema(maximum = 31_536_000)]
     pub every_seconds: Option<u32>,
+    /// A cron expression with five fields, which replaces any period. An empty one removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(examples("30 8 * * MON-FRI", "@daily"))]
+    pub cron: Option<String>,
+    /// The IANA time zone of the cron expression, which may be the manifest's. An empty one removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(examples("Asia/Tokyo"))]
+    pub time_zone: Option<String>,
+}
+
+impl ScheduleUpdate {
+    /// The keys that decide when a schedule ticks. An operator who sets one fixes them all.
+    pub const TIMING_KEYS: [&str; 3] = ["every_seconds", "cron", "time_zone"];
+
+    /// Returns `true` if it has one of [`Self::TIMING_KEYS`].
+    pub fn changes_timing(&self) -> bool {
+        self.every_seconds.is_some() || self.cron.is_some() || self.time_zone.is_some()
+    }
 }

@@ -137,6 +137,7 @@ pub use operations::query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageReque
 pub use operations::query::messages::is_message_cursor;
 pub use operations::query::owners::RowId;
 pub use operations::query::peek::{PEEK_ROWS_MAX, PeekRequest};
+pub use operations::query::runs::following::{Reach, RunFollower};
 pub use operations::query::runs::{PendingRequest, RunCursor, RunStart, StoredRun};
 pub use operations::query::scan::SCAN_ROWS_MAX;
 pub use operations::query::stats::{ExactStats, Stats};

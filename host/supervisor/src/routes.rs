@@ -134,7 +134,7 @@ impl Routes {
                 offers.push(offer);
             }
         }
-        offers.retain(|offer| !offer.flows.is_empty() || !offer.schedules.is_empty());
+        offers.retain(|offer| !offer.inner_flows.is_empty() || !offer.schedules.is_empty());
         Ok(offers)
     }
 

@@ -93,7 +93,7 @@ struct Tick {
     generation: GenerationNumber,
     owner: Option<Owner>,
     cadence: String,
-    /// When the period of the tenant or connection was last changed.
+    /// When the timing of the tenant or connection was last changed.
     changed_at: Option<Timestamp>,
     at: Timestamp,
     /// See [`SchedulePlanner::holds`]. The release changes this, so that the tick no longer counts as handled.

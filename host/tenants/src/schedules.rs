@@ -1,14 +1,15 @@
-//! A tenant's overrides of the schedules in a pack's manifest: pausing one, or giving it another period.
+//! A tenant's overrides of the schedules in a pack's manifest: pausing one, or giving it other times.
 //!
 //! The admin API sets them, and the supervisor reads them when it plans a schedule's ticks. Those of a tenant are one
 //! document for each pack, and apply to all of its connections. A connection's own are one further document.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use forebay_api::ScheduleUpdate;
 use forebay_core::model::connection::{ConnectionId, StorageScope};
 use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::Manifest;
+use forebay_core::model::pack::{Cadence, Manifest};
 use forebay_core::model::time::Timestamp;
 use forebay_store::{ResourceKey, ResourceOp, SCHEDULES_KIND, ScheduleId};
 use serde::{Deserialize, Serialize};
@@ -18,34 +19,61 @@ use crate::resources::{CREDENTIAL_KIND, ResourceCache};
 use crate::{Author, TenantError};
 
 /// How a schedule differs from its manifest for one tenant or connection.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScheduleOverride {
     /// Whether it does not tick.
     pub is_paused: bool,
     /// The period that replaces the timing in the manifest.
     pub every_seconds: Option<u32>,
-    /// When `every_seconds` was last set or removed. The changed schedule starts with its next tick after this time,
+    /// The cron expression that does so. At most one of the two is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cron: Option<String>,
+    /// The time zone of whichever cron expression applies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// When one of these three was last set or removed. The changed schedule starts with its next tick after this time,
     /// and does not catch up on earlier ones.
     pub changed_at: Option<Timestamp>,
     /// Whether an operator has paused it, so that the tenant can neither resume nor run it.
     pub is_paused_by_operator: bool,
-    /// Whether an operator has set `every_seconds`, so that the tenant cannot change that.
-    pub is_period_fixed: bool,
+    /// Whether an operator has set the timing, so that the tenant cannot change that.
+    #[serde(rename = "is_period_fixed")]
+    pub is_timing_fixed: bool,
 }
 
 impl ScheduleOverride {
-    /// Combines a connection's override with that of its `tenant`. Either can pause it. The connection's period takes
-    /// precedence, unless only the other is an operator's.
-    fn within(self, tenant: Self) -> Self {
-        let has_period = self.every_seconds.is_some() && (self.is_period_fixed || !tenant.is_period_fixed);
-        let period = if has_period { self } else { tenant };
-        Self {
-            is_paused: self.is_paused || tenant.is_paused,
-            is_paused_by_operator: self.is_paused_by_operator || tenant.is_paused_by_operator,
-            changed_at: self.changed_at.max(tenant.changed_at),
-            ..period
+    /// Returns `true` if it replaces the period or the cron expression of the manifest.
+    pub fn has_own_cadence(&self) -> bool {
+        self.every_seconds.is_some() || self.cron.is_some()
+    }
+
+    /// Returns when a schedule ticks whose manifest has `declared` this cadence.
+    pub fn cadence(&self, declared: &Cadence) -> Cadence {
+        if let Some(seconds) = self.every_seconds {
+            return Cadence::Every(Duration::from_secs(seconds.into()));
         }
+        let (expression, time_zone) = match (&self.cron, declared) {
+            (Some(own), Cadence::Every(_)) => (own, "UTC"),
+            (Some(own), Cadence::Cron { time_zone, .. }) => (own, time_zone.as_str()),
+            (None, Cadence::Cron { expression, time_zone }) => (expression, time_zone.as_str()),
+            (None, Cadence::Every(_)) => return declared.clone(),
+        };
+        let time_zone = self.time_zone.as_deref().unwrap_or(time_zone).to_owned();
+        Cadence::Cron { expression: expression.clone(), time_zone }
+    }
+
+    /// Combines a connection's override with that of its `tenant`. Either can pause it. The connection's cadence and
+    /// time zone take precedence, unless only the tenant's timing is an operator's.
+    fn within(self, tenant: Self) -> Self {
+        let is_paused = self.is_paused || tenant.is_paused;
+        let is_paused_by_operator = self.is_paused_by_operator || tenant.is_paused_by_operator;
+        let changed_at = self.changed_at.max(tenant.changed_at);
+        let own = if tenant.is_timing_fixed && !self.is_timing_fixed { Self::default() } else { self };
+        let time_zone = own.time_zone.clone().or_else(|| tenant.time_zone.clone());
+        let is_timing_fixed = own.is_timing_fixed || tenant.is_timing_fixed;
+        let Self { every_seconds, cron, .. } = if own.has_own_cadence() { own } else { tenant };
+        Self { is_paused, every_seconds, cron, time_zone, changed_at, is_paused_by_operator, is_timing_fixed }
     }
 
     fn apply(&mut self, update: &ScheduleUpdate, author: Author, now: Timestamp) -> Result<(), TenantError> {
@@ -59,16 +87,30 @@ impl ScheduleOverride {
             }
             self.is_paused = is_paused;
         }
-        // A period of 0 removes the override, so that the manifest applies again.
-        if let Some(seconds) = update.every_seconds {
-            if is_operator {
-                self.is_period_fixed = seconds > 0;
-            } else if self.is_period_fixed {
-                return Err(set_by_operator("set the schedule's period"));
-            }
-            self.every_seconds = (seconds > 0).then_some(seconds);
-            self.changed_at = Some(now);
+        if !update.changes_timing() {
+            return Ok(());
         }
+        if self.is_timing_fixed && !is_operator {
+            return Err(set_by_operator("set when the schedule ticks"));
+        }
+        // 0 or an empty text removes a key, so that the manifest applies again.
+        let every_seconds = update.every_seconds.map(|seconds| (seconds > 0).then_some(seconds));
+        let cron = update.cron.clone().map(|cron| (!cron.is_empty()).then_some(cron));
+        let time_zone = update.time_zone.clone().map(|zone| (!zone.is_empty()).then_some(zone));
+        let sets_a_key = matches!(every_seconds, Some(Some(_)))
+            || matches!(cron, Some(Some(_)))
+            || matches!(time_zone, Some(Some(_)));
+        // The last of a period and a cron expression to be set replaces the other.
+        if matches!(every_seconds, Some(Some(_))) || matches!(cron, Some(Some(_))) {
+            self.every_seconds = None;
+            self.cron = None;
+        }
+        self.every_seconds = every_seconds.unwrap_or(self.every_seconds);
+        self.cron = cron.unwrap_or_else(|| self.cron.take());
+        self.time_zone = time_zone.unwrap_or_else(|| self.time_zone.take());
+        // An operator returns control by removing the cadence, or the time zone if there is none.
+        self.is_timing_fixed = is_operator && (sets_a_key || (self.is_timing_fixed && self.has_own_cadence()));
+        self.changed_at = Some(now);
         Ok(())
     }
 }
@@ -114,7 +156,7 @@ impl ResourceCache {
     pub fn schedule_override(&self, id: &ScheduleId, connection: Option<&ConnectionId>) -> ScheduleOverride {
         let (key, prefix) = locate(id, connection);
         let overrides = self.get(&key).and_then(|entry| entry.derived::<Overrides>(Entry::parse).ok());
-        let own = overrides.and_then(|overrides| overrides.get(&format!("{prefix}{}", id.name)).copied());
+        let own = overrides.and_then(|overrides| overrides.get(&format!("{prefix}{}", id.name)).cloned());
         let own = own.unwrap_or_default();
         if connection.is_some() { own.within(self.schedule_override(id, None)) } else { own }
     }
@@ -125,7 +167,7 @@ impl ResourceCache {
     /// # Errors
     ///
     /// [`TenantError::Forbidden`] if a tenant would undo what an operator has set, or patches overrides that cannot
-    /// be parsed. Also fails if the store does.
+    /// be parsed, and [`TenantError::Invalid`] for a time zone without a cron expression. Also fails if the store does.
     pub async fn patch_schedule(
         &self,
         id: &ScheduleId,
@@ -144,9 +186,19 @@ impl ResourceCache {
                 let is_removed = name
                     .strip_prefix(&prefix)
                     .is_some_and(|name| manifest.schedules.iter().all(|schedule| schedule.name.as_str() != name));
-                !is_removed || own.is_paused_by_operator || own.is_period_fixed
+                !is_removed || own.is_paused_by_operator || own.is_timing_fixed
             });
-            overrides.entry(format!("{prefix}{}", id.name)).or_default().apply(update, author, self.env.now())?;
+            let own = overrides.entry(format!("{prefix}{}", id.name)).or_default();
+            own.apply(update, author, self.env.now())?;
+            if update.time_zone.as_ref().is_some_and(|zone| !zone.is_empty())
+                && let Some(declared) = manifest.schedule(&id.name)
+            {
+                let inherited = connection.map(|_| self.schedule_override(id, None)).unwrap_or_default();
+                if let cadence @ Cadence::Every(_) = own.clone().within(inherited).cadence(&declared.cadence) {
+                    let reason = format!("`time_zone` has no effect without `cron`: the schedule ticks {cadence}");
+                    return Err(TenantError::Invalid(reason));
+                }
+            }
             Ok(Some(ResourceOp::Set(serde_json::json!(overrides).to_string())))
         })
         .await

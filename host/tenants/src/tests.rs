@@ -617,7 +617,14 @@ async fn only_an_operator_replaces_unreadable_schedule_overrides() {
     let cache = &cluster.hosts[0].resources;
     store_unreadable(cache, forebay_store::SCHEDULES_KIND).await;
     let id = ScheduleId { tenant: tenant(), pack: pack(), name: "sync".parse().unwrap() };
-    let update = ScheduleUpdate { name: id.name.clone(), connection: None, paused: None, every_seconds: Some(60) };
+    let update = ScheduleUpdate {
+        name: id.name.clone(),
+        connection: None,
+        paused: None,
+        every_seconds: Some(60),
+        cron: None,
+        time_zone: None,
+    };
     let manifest = Manifest {
         name: pack(),
         version: "1.0.0".to_owned(),

@@ -80,8 +80,9 @@ pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::log_buffer::LogBuffer;
 pub use self::manifest::{
-    BuildRule, MANIFEST_SCHEMA, ManifestWithBuild, Module, PRESETS, check_new_manifest, latest_tick, next_tick,
-    parse_manifest, parse_with_build, verify_names,
+    BuildRule, CadenceError, MANIFEST_SCHEMA, ManifestWithBuild, Module, PRESETS, check_cron, check_new_manifest,
+    check_time_zone, latest_tick, next_tick, parse_manifest, parse_with_build, shortest_period, spread_of,
+    verify_names,
 };
 pub use self::memory::MemoryBudget;
 pub use self::operation::describe_operation;

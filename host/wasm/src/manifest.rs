@@ -46,7 +46,9 @@ pub use self::presets::PRESETS;
 use self::reader::RawReader;
 use self::route::RawRoute;
 use self::schedule::RawSchedule;
-pub use self::schedule::{latest_tick, next_tick};
+pub use self::schedule::{
+    CadenceError, check_cron, check_time_zone, latest_tick, next_tick, shortest_period, spread_of,
+};
 use self::statements::RawStatements;
 use self::values::{Invalid, Parsed, default, invalid, unique};
 pub use self::verification::verify_names;
@@ -132,6 +134,10 @@ struct RawApi {
     #[serde(default)]
     #[schemars(length(max = 64))]
     signals: Vec<Parsed<SignalName>>,
+    /// The schedules without an `app` that they may run, pause and give other times.
+    #[serde(default)]
+    #[schemars(length(max = 64))]
+    schedules: Vec<Parsed<RouteName>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -350,10 +356,13 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         state,
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
         flows: raw.flows.into_iter().map(|name| name.0).collect(),
-        api: raw.api.map_or_else(ApiAccess::default, |RawApi { flows, with_source_key, signals }| ApiAccess {
-            flows: flows.into_iter().map(|name| name.0).collect(),
-            with_source_key: with_source_key.into_iter().map(|name| name.0).collect(),
-            signals: signals.into_iter().map(|name| name.0).collect(),
+        api: raw.api.map_or_else(ApiAccess::default, |RawApi { flows, with_source_key, signals, schedules }| {
+            ApiAccess {
+                flows: flows.into_iter().map(|name| name.0).collect(),
+                with_source_key: with_source_key.into_iter().map(|name| name.0).collect(),
+                signals: signals.into_iter().map(|name| name.0).collect(),
+                schedules: schedules.into_iter().map(|name| name.0).collect(),
+            }
         }),
         connections: collect("connections", raw.connections.into_iter().map(|table| table.check(&taken)), report),
         forward: raw.forward.map(Into::into),
@@ -520,6 +529,9 @@ impl RawManifest {
                     let reason = format!("contains `{name}`, which is not in `api.flows`: add it there too");
                     return invalid("api.with_source_key", reason);
                 }
+            }
+            if let Some(Parsed(name)) = api.schedules.iter().find(|name| !schedules.contains(&&name.0)) {
+                return invalid("api.schedules", format!("contains `{name}`, which is not in `schedules`"));
             }
         }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;

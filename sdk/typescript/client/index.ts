@@ -15,7 +15,7 @@ export type { DirectOptions, DirectRequest } from "./direct.js";
 export { ApiError, ForebayError, UnreachableError, VerificationError } from "./errors.js";
 export type { Notification, Notifications, RequestHeaders } from "./notifications.js";
 export type { CallOptions } from "./transport.js";
-export type { Connections, Messages, Runs, Tenants };
+export type { Connections, Messages, Runs, Schedules, Tenants };
 
 type Schemas = components["schemas"];
 export type Connection = Schemas["Connection"];
@@ -26,12 +26,14 @@ export type ListedRun = Schemas["ListedRun"];
 export type Resolution = Schemas["Resolution"];
 export type Run = Schemas["Run"];
 export type RunStatus = Schemas["RunStatus"];
+export type ScheduleUpdate = Schemas["ScheduleUpdate"];
 export type SendMessage = Schemas["SendMessage"];
 export type SendResult = Schemas["SendResult"];
 export type SendSignal = Schemas["SendSignal"];
 export type SentSignal = Schemas["SentSignal"];
 export type StartRun = Schemas["StartRun"];
 export type StartedRun = Schemas["StartedRun"];
+export type TenantSchedule = Schemas["TenantSchedule"];
 
 type RunQuery = NonNullable<operations["list_runs"]["parameters"]["query"]>;
 
@@ -80,6 +82,7 @@ export class Forebay {
   readonly tenants: Tenants;
   readonly connections: Connections;
   readonly runs: Runs;
+  readonly schedules: Schedules;
   readonly messages: Messages;
   readonly notifications: Notifications;
   readonly #transport: Transport;
@@ -89,6 +92,7 @@ export class Forebay {
     this.tenants = new Tenants(transport);
     this.connections = new Connections(transport);
     this.runs = new Runs(transport);
+    this.schedules = new Schedules(transport);
     this.messages = new Messages(transport);
     this.notifications = new Notifications(options.notificationSecret);
     this.#transport = transport;
@@ -344,6 +348,36 @@ class Runs {
     const pauseMs = earliest - performance.now();
     if (pauseMs > 0 && !hasEnded(run)) await sleep(pauseMs, signal);
     return run;
+  }
+}
+
+/** The schedules that packs offer: those with an `app`, and those in `api.schedules`. */
+class Schedules {
+  readonly #transport: Transport;
+
+  /** @internal */
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Returns a pack's schedules as they apply to a tenant, or to one `connection` of it. */
+  async list(
+    tenant: string,
+    pack: string,
+    { connection, signal }: CallOptions & { connection?: string } = {},
+  ): Promise<TenantSchedule[]> {
+    const path = { pack, tenant };
+    return (await this.#transport.call("list_schedules", { path, query: { connection }, signal })).items;
+  }
+
+  /** Pauses a schedule, or changes when it ticks. Omitted keys stay as they are, and `""` or 0 removes one. */
+  async update(
+    tenant: string,
+    pack: string,
+    body: ScheduleUpdate,
+    { signal }: CallOptions = {},
+  ): Promise<TenantSchedule> {
+    return this.#transport.call("patch_schedule", { path: { pack, tenant }, body, signal });
   }
 }
 

@@ -1,5 +1,6 @@
 //! API tokens and the audit log.
 
+mod application;
 mod automation;
 mod generated;
 mod leaks;

@@ -25,6 +25,8 @@ const OPERATIONS = [
   "resolve_run",
   "send_signal",
   "send_messages",
+  "list_schedules",
+  "patch_schedule",
 ];
 
 const document = JSON.parse(readFileSync(DOCUMENT, "utf8"));

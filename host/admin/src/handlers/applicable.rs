@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use forebay_api::RunStatus;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_store::RowId;
-use http::Method;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -16,7 +15,8 @@ use super::{executions, resolve};
 use crate::audit::parse_row_id;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
-use crate::scope::{Caller, Role, admits_starter, check_change_rights};
+use crate::run_access::is_controlled_by_starter;
+use crate::scope::{Caller, Role, check_change_rights};
 use crate::tenant_rights::{MessageChange, check_cancel, check_message, check_replay};
 
 const RUN_OPERATIONS: &[&str] =
@@ -121,7 +121,7 @@ async fn applies_to(deps: &AdminDeps, caller: &Caller, row: RowId, name: &str) -
 }
 
 async fn may_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<bool, ApiError> {
-    let has_role = caller.has_role(Role::Operate) || admits_starter(deps, id, &Method::POST).await?;
+    let has_role = caller.has_role(Role::Operate) || is_controlled_by_starter(deps, id).await?;
     Ok(has_role && passes(check_cancel(deps, caller, id).await)?)
 }
 

@@ -17,7 +17,7 @@ use forebay_core::model::names::FeedName;
 use forebay_core::model::run_feed::{FeedGrant, FeedToken};
 use forebay_platform::listener::Connection;
 use forebay_store::{FeedOwner, RowId};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -29,7 +29,8 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::feed::{FeedRequest, ShowRun, token_expired, too_many_readers};
 use crate::operation::{Content, JsonContent, Operation, get, post};
-use crate::scope::{self, Caller, Role, Scope};
+use crate::run_access;
+use crate::scope::{Caller, Role, Scope};
 use crate::waits::Waits;
 
 const LIFETIME_SECS_DEFAULT: u32 = 900;
@@ -208,8 +209,7 @@ async fn find_owner(deps: &AdminDeps, id: WorkItemId) -> Result<FeedOwner, ApiEr
 
 /// Returns `true` if `caller` may see what the flow of the run `id` gives out, as it may see its result.
 async fn sees_payloads(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<bool, ApiError> {
-    Ok(caller.has_role(Role::Read)
-        || (caller.has_role(Role::Send) && scope::admits_starter(deps, id, &Method::GET).await?))
+    Ok(caller.has_role(Role::Read) || run_access::follows(deps, caller, id).await?)
 }
 
 async fn signing_key(deps: &AdminDeps) -> Result<[u8; 32], ApiError> {

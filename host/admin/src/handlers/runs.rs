@@ -16,7 +16,7 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
-use forebay_store::{PageRequest, Replay, ReplayOutcome, RowId, RunCursor, RunFilter};
+use forebay_store::{PageRequest, Reach, Replay, ReplayOutcome, RowId, RunCursor, RunFilter};
 use forebay_supervisor::{ReplayForecast, repeated_anew};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -32,7 +32,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply, WaitTime};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Caller, Role, Scope};
-use crate::{redact, tenant_rights};
+use crate::{redact, run_access, tenant_rights};
 
 const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days` and has been deleted, so a replay \
     would repeat all of its writes: if that is safe, pass `allow_repeats` (--allow-repeats) and no \
@@ -42,7 +42,7 @@ const COMPENSATED: &str = "the run has undone its writes in a compensation, so a
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        // `admits_starters` also lets in the role `send`, for the runs that it could have started. `large` marks a
+        // `admits_starters` also lets in the role `send`, for the runs that it follows. `large` marks a
         // handler that loads much data, for which tenants share a few threads.
         get("/api/v1/runs", "list_runs", list)
             .requires(Role::Monitor, Scope::Tenant)
@@ -62,7 +62,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .waits()
             .large()
             .summary("Returns a run, and optionally waits for its end")
-            .description("The ID can also be that of any of its executions."),
+            .description(
+                "The ID can also be that of any of its executions. The role `application` also reads the flows of \
+                 connections, the descendants of those and of its own runs, and each run that it is notified of.",
+            ),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
             .option("dismiss", Role::Operate, Scope::Host)
@@ -161,14 +164,16 @@ async fn list(
     let (since, until) = period.bounds()?;
     // A search would confirm guesses at the keys and tags that a monitor does not see.
     let role_for_all_runs = if tag.is_some() || source_key.is_some() { Role::Read } else { Role::Monitor };
-    let mut offered_by = None;
+    let mut followed_by = None;
     if !caller.has_role(role_for_all_runs) {
-        // A token with the role `send` may still list the runs that it could have started. Those are the runs of the
-        // flows that are *offered* to applications, or were when the runs began.
-        if !caller.has_role(Role::Send) {
+        let Some(mut follower) = run_access::follower(&deps, &caller, pack.as_ref()).await? else {
             return Err(ApiError::Forbidden("`tag` and `source_key` require the role `read` or `send`".to_owned()));
+        };
+        // Only these filters have an index of the runs in trouble. Any other would have to read those of all webhooks.
+        if follower.reach == Reach::Notified && !stuck && status != Some(api::RunStatus::Failed) {
+            follower.reach = Reach::Families;
         }
-        offered_by = Some(deps.services()?.supervisor.offers(pack.as_ref()).await?);
+        followed_by = Some(follower);
     }
     let filter = RunFilter {
         tenant,
@@ -183,7 +188,7 @@ async fn list(
         waiting_for,
         parent,
         active_since,
-        offered_by,
+        followed_by,
         since,
         until,
     };

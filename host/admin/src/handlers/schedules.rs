@@ -1,6 +1,6 @@
-//! Listing, pausing and changing the period of a pack's schedules, for a tenant or a connection.
+//! Listing, pausing and changing the times of a pack's schedules, for a tenant or a connection.
 //!
-//! A tenant and the application may control a schedule that names an `app`. Any other is the operator's.
+//! A tenant and the application may control a schedule that its pack offers. Any other is the operator's.
 //! `POST /api/v1/runs` runs a schedule at once.
 
 use std::time::Duration;
@@ -10,11 +10,11 @@ use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::account::Owner;
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_core::model::pack::{Manifest, Schedule};
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::pack::{Cadence, Manifest, Schedule};
+use forebay_platform::offload;
 use forebay_store::ScheduleId;
 use forebay_tenants::Credentials;
-use forebay_wasm::next_tick;
+use forebay_wasm::{check_cron, check_time_zone, shortest_period};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -28,6 +28,9 @@ use crate::scope::{Caller, Role, Scope};
 /// The longest period, as in a manifest.
 const PERIOD_SECONDS_MAX: u32 = 31_536_000;
 
+/// A manifest may add seconds and years. Applications pass on what their customers enter, so these may not.
+const CRON_FIELDS_MAX: usize = 5;
+
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/packs/{pack}/schedules/{tenant}", "list_schedules", list)
@@ -37,12 +40,12 @@ pub(super) fn operations() -> Vec<Operation> {
         patch("/api/v1/packs/{pack}/schedules/{tenant}", "patch_schedule", modify)
             .requires(Role::Operate, Scope::Pack)
             .admits_connectors()
-            .audit_values(&["name", "connection", "paused", "every_seconds"])
-            .summary("Pauses or resumes a schedule in a tenant, or changes its period")
+            .audit_values(&["name", "connection", "paused", "every_seconds", "cron", "time_zone"])
+            .summary("Pauses or resumes a schedule in a tenant, or changes when it ticks")
             .description(
                 "The change applies to all of the tenant's connections, unless it names one. \
-                 Only an operator of all tenants can change a schedule without an `app`. A tenant's own token cannot \
-                 make one tick more often than its manifest says, nor change what an operator has set.",
+                 Only an operator of all tenants can change a schedule that is not `offered`. A tenant's own token \
+                 cannot make one tick more often than its manifest says, nor change what an operator has set.",
             )
             .errors(&[codes::CONFLICT]),
     ]
@@ -64,7 +67,8 @@ async fn list(
 ) -> Reply<api::Schedules> {
     let services = deps.synced_services().await?;
     let planner = services.supervisor.schedule_planner();
-    let mut schedules = find_manifest(&services, &pack, &tenant)?.schedules;
+    let manifest = find_manifest(&services, &pack, &tenant)?;
+    let mut schedules = Vec::from_iter(&manifest.schedules);
     let apps = Vec::from_iter(schedules.iter().filter_map(|schedule| schedule.app.clone()));
     let owner = connection.map(|selector| services.tenants().credentials().select(&tenant, &apps, &selector));
     let connection = owner.transpose()?.map(|owner| owner.connection);
@@ -73,11 +77,10 @@ async fn list(
     }
     let mut items = Vec::new();
     for declared in schedules {
-        // A caller without `monitor` was admitted for its role `connect`, which covers only the schedules with an
-        // `app`.
-        if declared.app.is_some() || caller.has_role(Role::Monitor) {
+        // A caller without `monitor` was admitted for its role `connect`, which covers only the offered schedules.
+        if manifest.offers_schedule(declared) || caller.has_role(Role::Monitor) {
             let id = ScheduleId { tenant: tenant.clone(), pack: pack.clone(), name: declared.name.clone() };
-            items.push(planner.describe(&id, connection.clone(), &declared, deps.env.now()));
+            items.push(planner.describe(&id, connection.clone(), &manifest, declared, deps.env.now()));
         }
     }
     Ok(Json(api::Schedules { items }))
@@ -88,31 +91,23 @@ async fn modify(
     caller: Caller,
     Path(pack): Path<PackName>,
     Path(tenant): Path<TenantName, 1>,
-    JsonBody(update): JsonBody<api::ScheduleUpdate>,
+    JsonBody(mut update): JsonBody<api::ScheduleUpdate>,
 ) -> Reply<api::TenantSchedule> {
-    let seconds = update.every_seconds.unwrap_or(0);
-    if seconds > PERIOD_SECONDS_MAX {
-        return Err(ApiError::Unprocessable(format!("`every_seconds` must be at most {PERIOD_SECONDS_MAX}")));
-    }
+    update.cron = update.cron.map(|cron| Vec::from_iter(cron.split_whitespace()).join(" "));
     let services = deps.synced_services().await?;
     let manifest = find_manifest(&services, &pack, &tenant)?;
     let name = update.name.clone();
     let declared =
         manifest.schedule(&name).ok_or_else(|| ApiError::NotFound(format!("schedule `{name}` of pack `{pack}`")))?;
-    check_offered(&caller, declared)?;
-    let period = declared_period(declared, deps.env.now()).unwrap_or(Duration::MAX).as_secs();
-    // A tenant must not cause more runs than the manifest provides for. 0 is allowed, because it restores the
-    // manifest's cadence.
-    if caller.tenant.is_some() && (1..period).contains(&seconds.into()) {
-        return Err(ApiError::Forbidden(format!(
-            "this token is limited to a tenant, and cannot set less than {period} s"
-        )));
-    }
+    check_offered(&caller, &manifest, declared)?;
+    // The search for the ticks of a cron expression that has few or none covers thousands of years.
+    let check = async { requested_cadence(&update)?.map_or(Ok(()), |own| check_frequency(&caller, &own, declared)) };
+    offload::run(Some(&tenant), check).await?;
     let owner = select(services.tenants().credentials(), &tenant, declared, update.connection.as_deref())?;
     let connection = owner.map(|owner| owner.connection);
     let id = ScheduleId { tenant, pack, name };
     services.resources().patch_schedule(&id, connection.as_ref(), &update, &manifest, caller.author()).await?;
-    Ok(Json(services.supervisor.schedule_planner().describe(&id, connection, declared, deps.env.now())))
+    Ok(Json(services.supervisor.schedule_planner().describe(&id, connection, &manifest, declared, deps.env.now())))
 }
 
 /// Returns the connection to the app of `schedule` that a request names, if it has a `selector`.
@@ -129,22 +124,54 @@ pub(super) fn select(
     Ok(Some(credentials.select(tenant, schedule.app.as_slice(), selector)?))
 }
 
-/// Fails unless the schedule belongs to a connection, or the caller is an operator. Any other schedule could be one
-/// that bills or expires the tenant.
-pub(super) fn check_offered(caller: &Caller, schedule: &Schedule) -> Result<(), ApiError> {
-    if caller.is_operator() || schedule.app.is_some() {
+/// Fails unless the pack offers the schedule, or the caller is an operator.
+pub(super) fn check_offered(caller: &Caller, manifest: &Manifest, schedule: &Schedule) -> Result<(), ApiError> {
+    if caller.is_operator() || manifest.offers_schedule(schedule) {
         return Ok(());
     }
     Err(ApiError::Forbidden(format!(
-        "schedule `{}` has no `app` in pack.toml, so only an operator controls it",
+        "only an operator controls schedule `{}`: to offer it, add it to `api.schedules` in pack.toml",
         schedule.name
     )))
 }
 
-/// Returns the time between the next two ticks according to the manifest.
-fn declared_period(schedule: &Schedule, now: Timestamp) -> Option<Duration> {
-    let next = next_tick(&schedule.cadence, now)?;
-    Some(next_tick(&schedule.cadence, next)?.since(next))
+/// Validates the timing of an update, and returns the period or the cron expression that it sets, the latter in UTC.
+fn requested_cadence(update: &api::ScheduleUpdate) -> Result<Option<Cadence>, ApiError> {
+    let refuse = |message: String| Err(ApiError::Unprocessable(message));
+    if let Some(zone) = update.time_zone.as_deref().filter(|zone| !zone.is_empty())
+        && let Err(error) = check_time_zone(zone)
+    {
+        return refuse(format!("`time_zone` {error}"));
+    }
+    match (update.every_seconds.unwrap_or(0), update.cron.as_deref().unwrap_or_default()) {
+        (0, "") => Ok(None),
+        (seconds @ ..=PERIOD_SECONDS_MAX, "") => Ok(Some(Cadence::Every(Duration::from_secs(seconds.into())))),
+        (_, "") => refuse(format!("`every_seconds` must be at most {PERIOD_SECONDS_MAX}")),
+        (0, cron) if cron.split(' ').count() > CRON_FIELDS_MAX => {
+            refuse("`cron` must have five fields: minute, hour, day, month and weekday".to_owned())
+        }
+        (0, cron) => match check_cron(cron) {
+            Ok(()) => Ok(Some(Cadence::Cron { expression: cron.to_owned(), time_zone: "UTC".to_owned() })),
+            Err(error) => refuse(format!("`cron` {error}")),
+        },
+        (_, _) => refuse("`cron` cannot be combined with `every_seconds`".to_owned()),
+    }
+}
+
+/// Fails if a tenant's token would make ticks follow each other more closely than the manifest provides for.
+fn check_frequency(caller: &Caller, cadence: &Cadence, declared: &Schedule) -> Result<(), ApiError> {
+    if caller.tenant.is_none() {
+        return Ok(());
+    }
+    let allowed = shortest_period(&declared.cadence).unwrap_or(Duration::MAX);
+    match shortest_period(cadence) {
+        Some(period) if period < allowed => caller.require_host(&format!(
+            "set ticks that are less than {} s apart: these can be {} s apart",
+            allowed.as_secs(),
+            period.as_secs()
+        )),
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn find_manifest(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<Manifest, ApiError> {

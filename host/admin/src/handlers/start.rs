@@ -312,7 +312,7 @@ impl Parser {
         }
         // The name of a schedule makes it run once now, as an extra *tick*, instead of starting a flow.
         if let Some(schedule) = manifest.schedule(&flow) {
-            super::schedules::check_offered(&self.caller, schedule)?;
+            super::schedules::check_offered(&self.caller, &manifest, schedule)?;
             if input.is_some() || source_key.is_some() {
                 return Err(ApiError::Unprocessable(format!("`{flow}` is a schedule: omit `input` and `source_key`")));
             }

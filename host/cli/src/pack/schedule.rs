@@ -15,7 +15,8 @@ Examples:
   forebay pack schedule issue-sync --tenant acme
   forebay pack schedule issue-sync sync --tenant acme --pause
   forebay pack schedule issue-sync sync --tenant acme --connection work --pause
-  forebay pack schedule issue-sync sync --tenant acme --resume --every-seconds 600";
+  forebay pack schedule issue-sync sync --tenant acme --resume --every-seconds 600
+  forebay pack schedule inbox digest --tenant acme --cron '30 8 * * *' --time-zone Asia/Tokyo";
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").multiple(true).requires("name"))]
@@ -40,12 +41,18 @@ pub(crate) struct Arguments {
     /// Give the tenant or connection its own period; 0 removes it
     #[arg(long, group = "change", value_name = "N")]
     every_seconds: Option<u32>,
+    /// Give it its own cron expression, with five fields; '' removes it
+    #[arg(long, group = "change", value_name = "EXPRESSION")]
+    cron: Option<String>,
+    /// Give it its own IANA time zone, also for the manifest's cron expression; '' removes it
+    #[arg(long, group = "change", value_name = "ZONE")]
+    time_zone: Option<String>,
     #[command(flatten)]
     host: HostArguments,
 }
 
 pub(super) async fn run(
-    Arguments { pack, name, tenant, connection, pause, resume, every_seconds, host }: Arguments,
+    Arguments { pack, name, tenant, connection, pause, resume, every_seconds, cron, time_zone, host }: Arguments,
 ) -> Result<(), CliError> {
     let client = Client::new(&host)?;
     let path = format!("/api/v1/packs/{pack}/schedules/{tenant}");
@@ -54,16 +61,20 @@ pub(super) async fn run(
         return client.get(query.as_str()).await?.print(&host, |Schedules { items }| schedule_table(&items));
     };
     // Without either flag, `paused` is `None`, which leaves it as it is.
-    let update = ScheduleUpdate { name, connection, paused: (pause || resume).then_some(pause), every_seconds };
+    let paused = (pause || resume).then_some(pause);
+    let update = ScheduleUpdate { name, connection, paused, every_seconds, cron, time_zone };
     client.patch(&path, &update).await?.print(&host, |schedule| schedule_table(&[schedule]))
 }
 
 fn schedule_table(schedules: &[TenantSchedule]) -> String {
     let mut table = Table::new(["SCHEDULE", "APP", "STATE", "CADENCE", "FROM", "NEXT"]);
-    for TenantSchedule { name, app, connection, state, cadence, every_seconds, next_at, .. } in schedules {
+    for TenantSchedule { name, app, connection, state, cadence, every_seconds, cron, time_zone, next_at, .. } in
+        schedules
+    {
         // A connection's ID begins with its app.
         let app = connection.as_ref().map_or_else(|| display_or(app, NONE), ToString::to_string);
-        let source = if every_seconds.is_some() { "tenant" } else { "manifest" };
+        let source =
+            if every_seconds.is_some() || cron.is_some() || time_zone.is_some() { "tenant" } else { "manifest" };
         table.row([&name, &app, &state, &cadence, &source, &display_or(next_at, NONE)]);
     }
     table.render()

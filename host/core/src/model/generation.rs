@@ -34,19 +34,22 @@ pub struct Offer {
     pub generation: Option<GenerationNumber>,
     /// The flows in `api.flows`.
     pub flows: Vec<RouteName>,
-    /// The schedules of connections.
+    /// The [offered schedules](Manifest::offers_schedule).
     pub schedules: Vec<RouteName>,
+    /// All flows, which a connection or another run may start.
+    pub inner_flows: Vec<RouteName>,
 }
 
 impl Offer {
     /// Returns what a manifest offers.
     pub fn new(manifest: &Manifest, generation: Option<GenerationNumber>) -> Self {
-        let schedules = manifest.schedules.iter().filter(|schedule| schedule.app.is_some());
+        let schedules = manifest.schedules.iter().filter(|schedule| manifest.offers_schedule(schedule));
         Self {
             pack: manifest.name.clone(),
             generation,
             flows: manifest.api.flows.clone(),
             schedules: schedules.map(|schedule| schedule.name.clone()).collect(),
+            inner_flows: manifest.all_flows().cloned().collect(),
         }
     }
 }

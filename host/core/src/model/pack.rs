@@ -77,7 +77,7 @@ pub struct Manifest {
     pub forward: Option<Forward>,
 }
 
-/// The flows and signals that a pack offers to applications and tenants.
+/// The flows, signals and schedules that a pack offers to applications and tenants.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApiAccess {
     /// Those of the pack's `flows` that they may start.
@@ -86,6 +86,8 @@ pub struct ApiAccess {
     pub with_source_key: Vec<RouteName>,
     /// The signals that they may send.
     pub signals: Vec<SignalName>,
+    /// The schedules that they may control, besides those with an app.
+    pub schedules: Vec<RouteName>,
 }
 
 /// What a pack says about a destination that it uses. The operator creates the destination itself.
@@ -273,6 +275,12 @@ impl Manifest {
     /// Returns the schedule called `name`.
     pub fn schedule(&self, name: &RouteName) -> Option<&Schedule> {
         self.schedules.iter().find(|schedule| schedule.name == *name)
+    }
+
+    /// Returns `true` if applications and tenants may run, pause and time `schedule`. Any other is the operator's, and
+    /// could be one that bills or expires the tenant.
+    pub fn offers_schedule(&self, schedule: &Schedule) -> bool {
+        schedule.app.is_some() || self.api.schedules.contains(&schedule.name)
     }
 
     /// Iterates over the names of `flows` and of the flows in `connections`. A name can occur more than once.

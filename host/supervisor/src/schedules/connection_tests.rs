@@ -89,9 +89,19 @@ impl Host {
         owners(&items)
     }
 
+    /// Lets `hours` pass, and returns the number of runs of the first connection.
+    async fn count_runs(&mut self, hours: u32) -> usize {
+        let mut count = 0;
+        for _ in 0..hours {
+            count += self.run_next_hour().await.iter().filter(|owner| *owner == "crm.1").count();
+        }
+        count
+    }
+
     fn describe(&self, connection: Option<&str>) -> forebay_api::TenantSchedule {
         let connection = connection.map(|id| id.parse().unwrap());
-        self.planner.describe(&schedule(), connection, &self.active[0].manifest.schedules[0], self.fixture.now())
+        let manifest = &self.active[0].manifest;
+        self.planner.describe(&schedule(), connection, manifest, &manifest.schedules[0], self.fixture.now())
     }
 }
 
@@ -156,6 +166,57 @@ async fn tenant_cannot_undo_for_one_connection_what_an_operator_has_set_for_all(
     assert_eq!(host.describe(Some("crm.2")).every_seconds, Some(9_000));
     for update in [json!({"paused": false}), json!({"every_seconds": 7_200})] {
         let refusal = host.patch(Some("crm.2"), update, Author::Tenant).await;
+        assert!(matches!(refusal, Err(TenantError::Forbidden(_))), "{refusal:?}");
+    }
+}
+
+#[tokio::test]
+async fn own_cron_begins_with_its_next_tick_and_repeats_none() {
+    let mut host = Host::start().await;
+    let daily = |hour: u32, zone: &str| json!({"cron": format!("0 {hour} * * *"), "time_zone": zone});
+    host.patch(None, daily(9, "Asia/Tokyo"), Author::Tenant).await.unwrap();
+    host.runner.poll(&host.active, &host.planner).await.unwrap();
+    let due = host.describe(Some("crm.1")).next_at.unwrap();
+    assert!(due.as_millis() % 86_400_000 < 15 * 60_000, "9:00 in Tokyo is midnight in UTC: {due}");
+    host.fixture.advance(due.since(host.fixture.now()));
+    assert_eq!(host.count_runs(3).await, 1);
+
+    // Each of these would already have ticked today, and all but the first at the time of the run above.
+    for update in [daily(10, "Asia/Tokyo"), daily(0, "UTC"), daily(8, "Asia/Shanghai"), daily(9, "Asia/Tokyo")] {
+        host.patch(None, update.clone(), Author::Tenant).await.unwrap();
+        assert_eq!(host.count_runs(1).await, 0, "{update}");
+    }
+    assert_eq!(host.count_runs(24).await, 1);
+
+    // The ticks that a frequent cron expression would have had before the change are not made up for.
+    host.patch(None, json!({"cron": "* * * * *"}), Author::Tenant).await.unwrap();
+    host.runner.poll(&host.active, &host.planner).await.unwrap();
+    assert!(host.fixture.claim(10).await.is_empty());
+    assert_eq!(host.claim_next_hour().await.len(), 3);
+}
+
+#[tokio::test]
+async fn timing_comes_from_the_connection_or_else_its_tenant() {
+    let host = Host::start().await;
+    let cadences = || [None, Some("crm.2")].map(|id| host.describe(id).cadence).join(", ");
+    let refusal = host.patch(None, json!({"time_zone": "Asia/Tokyo"}), Author::Tenant).await;
+    assert!(matches!(refusal, Err(TenantError::Invalid(_))), "{refusal:?}");
+    let work = Some("crm.2");
+    for (connection, update, author, expected) in [
+        (None, json!({"cron": "@daily"}), Author::Tenant, "@daily in UTC, @daily in UTC"),
+        (work, json!({"time_zone": "CET"}), Author::Tenant, "@daily in UTC, @daily in CET"),
+        (work, json!({"every_seconds": 7_200}), Author::Tenant, "@daily in UTC, every 7200 s"),
+        (work, json!({"cron": "@weekly"}), Author::Tenant, "@daily in UTC, @weekly in CET"),
+        (None, json!({"time_zone": "EET"}), OPERATOR, "@daily in EET, @daily in EET"),
+        (None, json!({"cron": ""}), OPERATOR, "every 3600 s, @weekly in CET"),
+        (work, json!({"time_zone": ""}), Author::Tenant, "every 3600 s, @weekly in EET"),
+        (None, json!({"every_seconds": 9_000}), OPERATOR, "every 9000 s, every 9000 s"),
+    ] {
+        host.patch(connection, update.clone(), author).await.unwrap();
+        assert_eq!(cadences(), expected, "{update}");
+    }
+    for update in [json!({"cron": "@daily"}), json!({"time_zone": ""})] {
+        let refusal = host.patch(work, update, Author::Tenant).await;
         assert!(matches!(refusal, Err(TenantError::Forbidden(_))), "{refusal:?}");
     }
 }

@@ -7,18 +7,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_api::{ScheduleState, TenantSchedule};
+use forebay_api::{ScheduleState, ScheduleUpdate, TenantSchedule};
 use forebay_core::model::account::Owner;
 use forebay_core::model::connection::{ConnectionId, ConnectionNumber, StorageScope};
 use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{CredentialName, PackName, TenantName};
-use forebay_core::model::pack::{Cadence, Schedule};
+use forebay_core::model::pack::{Cadence, Manifest, Schedule};
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
 use forebay_store::{CursorId, ScheduleId};
 use forebay_tenants::{Credentials, ResourceCache, ScheduleOverride};
-use forebay_wasm::{latest_tick, next_tick};
+use forebay_wasm::{latest_tick, next_tick, spread_of};
 
 /// What the ticks of a tenant depend on, besides the manifest.
 #[derive(Clone)]
@@ -89,12 +89,10 @@ impl SchedulePlanner {
         } else {
             ScheduleState::NotConnected
         };
-        // The manifest's spread may not suit a tenant's own period, so one is derived from that period instead.
-        let (cadence, spread) = match own.every_seconds.map(|seconds| Duration::from_secs(seconds.into())) {
-            None => (declared.cadence.clone(), declared.spread),
-            Some(period) if declared.spread.is_zero() => (Cadence::Every(period), Duration::ZERO),
-            Some(period) => (Cadence::Every(period), Schedule::spread_for(period)),
-        };
+        let cadence = own.cadence(&declared.cadence);
+        // The manifest's spread may not suit a tenant's own cadence, so one is derived from that instead.
+        let spread =
+            if own.has_own_cadence() && !declared.spread.is_zero() { spread_of(&cadence) } else { declared.spread };
         // Every host must compute the same delay, and names that differ in one digit must get unrelated ones.
         let connection = scope.connection().map(ToString::to_string);
         let parts = [id.tenant.as_str(), id.pack.as_str(), id.name.as_str()].into_iter().chain(connection.as_deref());
@@ -117,11 +115,12 @@ impl SchedulePlanner {
         self.credentials.is_connected(tenant, connection).then(|| entry.owner(connection.clone()))
     }
 
-    /// Describes the schedule `id`, which its manifest has `declared`, for one `connection` to its app or for all.
+    /// Describes the schedule `id`, which `manifest` has `declared`, for one `connection` to its app or for all.
     pub fn describe(
         &self,
         id: &ScheduleId,
         connection: Option<ConnectionId>,
+        manifest: &Manifest,
         declared: &Schedule,
         now: Timestamp,
     ) -> TenantSchedule {
@@ -134,16 +133,21 @@ impl SchedulePlanner {
         let first = times.min_by_key(|&(state, at)| (state == ScheduleState::NotConnected, at.is_none(), at));
         let (state, next_at) = first.unwrap_or((ScheduleState::NotConnected, None));
         let own = self.resources.schedule_override(id, connection.as_ref());
-        let fixed = [own.is_paused_by_operator.then_some("paused"), own.is_period_fixed.then_some("every_seconds")];
-        let period = own.every_seconds.map(|seconds| Cadence::Every(Duration::from_secs(seconds.into())));
+        let mut operator_keys = Vec::from_iter(own.is_paused_by_operator.then(|| "paused".to_owned()));
+        if own.is_timing_fixed {
+            operator_keys.extend(ScheduleUpdate::TIMING_KEYS.map(str::to_owned));
+        }
         TenantSchedule {
             name: id.name.clone(),
             app: declared.app.clone(),
             connection,
             state,
-            cadence: period.as_ref().unwrap_or(&declared.cadence).to_string(),
+            cadence: own.cadence(&declared.cadence).to_string(),
             every_seconds: own.every_seconds,
-            operator_keys: fixed.into_iter().flatten().map(str::to_owned).collect(),
+            cron: own.cron,
+            time_zone: own.time_zone,
+            offered: manifest.offers_schedule(declared),
+            operator_keys,
             next_at,
         }
     }

@@ -624,6 +624,7 @@ fn flows_need_no_route_and_have_names_of_their_own() {
         ("flows = ['a', 'a']", "contains `a` twice"),
         ("flows = ['a']\nroutes = [{ path = 'a', verify = 'plain' }]", "names a route or a schedule"),
         ("flows = ['a']\nschedules = [{ name = 'a', every_seconds = 5 }]", "names a route or a schedule"),
+        ("flows = ['a']\napi.schedules = ['a']", "is not in `schedules`"),
         ("flows = ['a']\ndestinations = ['b']\n[forward]", "`flows` has no effect with `[forward]`"),
     ] {
         let error = parse(keys).unwrap_err().to_string();

@@ -10,7 +10,7 @@ function run(status, fields = {}) {
 }
 
 test("each method makes its request", async (t) => {
-  const { url, requests } = await scripted(t, Array(12).fill({ items: [], next: null }));
+  const { url, requests } = await scripted(t, Array(14).fill({ items: [], next: null }));
   const forebay = new Forebay({ url: `${url}/forebay/`, token: "secret\n" });
   await forebay.tenants.create("acme");
   await forebay.tenants.delete("acme");
@@ -24,6 +24,8 @@ test("each method makes its request", async (t) => {
   await forebay.runs.cancel("run_1");
   await forebay.runs.signal("acme", { pack: "p", name: "n", idempotency_key: "2" });
   await forebay.messages.send("acme", { type: "t", body: 1, idempotency_key: "3" });
+  await forebay.schedules.list("acme", "p", { connection: "work" });
+  await forebay.schedules.update("acme", "p", { name: "s", time_zone: "CET" });
   assert.deepEqual(
     requests.map(({ line, body }) => `${line} ${JSON.stringify(body) ?? ""}`.trim()),
     [
@@ -39,6 +41,8 @@ test("each method makes its request", async (t) => {
       "POST /forebay/api/v1/runs/run_1/cancel",
       'POST /forebay/api/v1/signals?tenant=acme {"pack":"p","name":"n","idempotency_key":"2"}',
       'POST /forebay/api/v1/messages?tenant=acme {"type":"t","body":1,"idempotency_key":"3"}',
+      "GET /forebay/api/v1/packs/p/schedules/acme?connection=work",
+      'PATCH /forebay/api/v1/packs/p/schedules/acme {"name":"s","time_zone":"CET"}',
     ],
   );
   assert.ok(requests.every(({ headers }) => headers.authorization === "Bearer secret"));

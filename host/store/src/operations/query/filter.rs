@@ -6,17 +6,17 @@
 //! found only by the statuses that need attention.
 
 use std::str::FromStr;
-use std::sync::Arc;
 
 use forebay_api::{RunStatus, SignalState};
 use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::generation::Offer;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
+
+use super::runs::following::RunFollower;
 
 /// Filter for [`Queries::list_events`](crate::handles::Queries::list_events).
 #[derive(Debug, Clone, Default)]
@@ -78,9 +78,8 @@ pub struct RunFilter {
     pub parent: Option<WorkItemId>,
     /// Matches runs that had not ended before this time.
     pub active_since: Option<Timestamp>,
-    /// Matches the runs that one of these generations offers to applications (see `RunStart::is_offered`). A token with the
-    /// role `send` may see no others.
-    pub offered_by: Option<Vec<Arc<Offer>>>,
+    /// Matches the runs that this token may follow.
+    pub followed_by: Option<RunFollower>,
     /// Matches if the Event of the latest WorkItem was received at or after this time.
     pub since: Option<Timestamp>,
     /// Matches if that Event was received before this time.

@@ -14,6 +14,7 @@
 //! A row for the chain would have to be updated by every successor. Sorting by the latest Event lets this list use the
 //! indexes of the list of Events, so that those of statuses, failures and tags need no second copy.
 
+pub(crate) mod following;
 mod horizon;
 
 use std::cmp::Reverse;
@@ -38,6 +39,7 @@ use forebay_core::model::url::split_origin;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
 
+use self::following::{RunFollower, followed};
 use self::horizon::Horizon;
 use super::events::{
     REPLAYED_KEY, all_events, events_with, failing_requests, first_id_at, references_with, status_key, status_source,
@@ -240,11 +242,8 @@ impl RunStart {
         self.is_from_api() && offers.iter().any(|offer| self.falls_under(offer) && offer.flows.contains(&self.flow))
     }
 
-    /// Returns `true` if an application could have started it: as an offered flow, or as the schedule of a connection.
-    ///
-    /// With the role `send`, an application may see only such runs. The schedule of a connection is one with an `app`,
-    /// which ticks only for the tenants that have connected an account at that provider.
-    pub fn is_offered(&self, offers: &[Arc<Offer>]) -> bool {
+    /// Returns `true` if an application could have started it: as an offered flow or schedule.
+    fn is_offered(&self, offers: &[Arc<Offer>]) -> bool {
         let is_tick = matches!(self.origin, RunOrigin::Schedule | RunOrigin::Api)
             && offers.iter().any(|offer| self.falls_under(offer) && offer.schedules.contains(&self.flow));
         is_tick || self.is_offered_flow(offers)
@@ -406,7 +405,7 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
         waiting_for,
         parent,
         active_since,
-        offered_by,
+        followed_by,
         since: _,
         until: _,
     } = filter;
@@ -449,8 +448,8 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
     }
     if let Some(flow) = flow {
         sources.push(flow_source(BTreeSet::from([flow])));
-    } else if let Some(offers) = offered_by {
-        sources.push(flow_source(offers.iter().flat_map(|offer| offer.flows.iter().chain(&offer.schedules)).collect()));
+    } else if let Some(flows) = followed_by.as_ref().and_then(RunFollower::flows) {
+        sources.push(flow_source(flows));
     }
     if let Some(since) = *active_since {
         let active = query!(ACTIVE, since, succeeded = status_key(RunStatus::Succeeded), limit = LOOKUP_ROWS_MAX);
@@ -530,6 +529,11 @@ impl Listing for Search<'_> {
             let waiting = summary::waiting_for_key(connection, runs, key).await?;
             matches.retain(|_, row| waiting.contains(&row.run.listed.run.execution_id));
         }
+        if let Some(follower) = &self.filter.followed_by {
+            let runs = Vec::from_iter(matches.values().map(|row| (row.run.listed.run.execution_id, &row.run.start)));
+            let followed = followed(connection, follower, &runs).await?;
+            matches.retain(|_, row| followed.contains(&row.run.listed.run.execution_id));
+        }
         Ok(Vec::from_iter(matches))
     }
 }
@@ -592,7 +596,7 @@ fn troubled_candidates(filter: &RunFilter, events: &BTreeSet<EventId>) -> Option
 
 impl RunRow {
     fn matches(&self, filter: &RunFilter) -> bool {
-        let StoredRun { listed: ListedRun { run, source_key, tags, .. }, start, .. } = &self.run;
+        let StoredRun { listed: ListedRun { run, source_key, tags, .. }, .. } = &self.run;
         admits(&filter.tenant, Some(&run.tenant))
             && admits(&filter.connection, run.connection.as_ref())
             && admits(&filter.pack, Some(&run.pack))
@@ -604,7 +608,6 @@ impl RunRow {
             && (admits(&filter.parent, self.parent_id.as_ref()) || filter.parent == self.first_parent_id)
             && filter.tag.as_ref().is_none_or(|tag| tags.contains(tag))
             && filter.active_since.is_none_or(|since| run.finished_at.is_none_or(|finished_at| finished_at >= since))
-            && filter.offered_by.as_ref().is_none_or(|offers| start.is_offered(offers))
     }
 }
 

@@ -84,7 +84,13 @@ fn run_searches() -> Vec<(RunFilter, usize)> {
         (RunFilter { failure: Some(FailureClass::Panic), ..common() }, 1),
         (RunFilter { parent: Some(WorkItemId::from_bytes(oldest_id())), ..any() }, 1),
         (RunFilter { active_since: at(2_000_000), ..any() }, 2),
-        (RunFilter { offered_by: Some(Vec::new()), ..common() }, 0),
+        (
+            RunFilter {
+                followed_by: Some(crate::RunFollower { offers: Vec::new(), reach: crate::Reach::Offered }),
+                ..common()
+            },
+            0,
+        ),
     ]
 }
 
