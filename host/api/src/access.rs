@@ -27,6 +27,12 @@ pub struct Identity {
     /// For each of the `ids` in the request, those batch operations in `operations` that would refuse it.
     #[serde(default)]
     pub refused: BTreeMap<String, Vec<String>>,
+    /// The tenants that the caller can see, but in which its role `application` does not apply.
+    #[serde(default)]
+    pub excluded_tenants: Vec<TenantName>,
+    /// Those of `operations` that it may not use in these tenants.
+    #[serde(default)]
+    pub excluded_operations: Vec<String>,
 }
 
 /// Request body of `POST /api/v1/tokens`.

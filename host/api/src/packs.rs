@@ -63,6 +63,9 @@ pub struct DeclaredFlow {
     pub scheduled: bool,
     /// Whether applications and tenants may start it. Otherwise, only an operator of all tenants can.
     pub offered: bool,
+    /// Whether they may also give it a source key.
+    #[serde(default)]
+    pub with_source_key: bool,
 }
 
 /// A destination that a pack declares.

@@ -12,8 +12,12 @@ export function setCaller(value) {
   caller = value;
 }
 
-/** Returns true if the token may call the API operation with this ID. The host enforces this regardless. */
-export function can(operation) {
+/**
+ * Returns true if the token may call the API operation with this ID, in `tenant` if that is given. The host enforces
+ * this regardless.
+ */
+export function can(operation, tenant) {
+  if (caller.excluded_tenants?.includes(tenant) && caller.excluded_operations?.includes(operation)) return false;
   // The list also has entries such as `cancel_run.force`, for the restricted options that the token may set.
   return caller.operations.includes(operation);
 }

@@ -294,10 +294,16 @@ fn describe_flows(manifest: &Manifest) -> Vec<api::DeclaredFlow> {
             name: name.clone(),
             scheduled: false,
             offered: manifest.api.flows.contains(name),
+            with_source_key: manifest.api.with_source_key.contains(name),
         });
     }
     for schedule in &manifest.schedules {
-        flows.push(api::DeclaredFlow { name: schedule.name.clone(), scheduled: true, offered: schedule.app.is_some() });
+        flows.push(api::DeclaredFlow {
+            name: schedule.name.clone(),
+            scheduled: true,
+            offered: manifest.offers_schedule(schedule),
+            with_source_key: false,
+        });
     }
     flows
 }

@@ -5,6 +5,7 @@ use forebay_testkit::receiver::Receiver;
 use super::actions::{call, confirm, load, set_field};
 use super::targets::{start_run, wait_for_go};
 use super::*;
+use crate::support::cli;
 use crate::support::harness::UNREACHABLE_URL;
 
 async fn create_token(harness: &Harness, query: &str, role: &str) -> anyhow::Result<String> {
@@ -50,6 +51,28 @@ async fn refused_token_can_be_replaced() -> anyhow::Result<()> {
     }
     browser.screenshot("refused-token").await?;
     sign_in(&browser, &format!("“{valid}” ")).await?;
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn token_from_before_a_restore_can_be_replaced() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let mut harness = Harness::start(&[]).await?;
+    let restored = create_token(&harness, "", "read").await?;
+    harness.stop().await?;
+    let data = harness.deployment.host.data.display().to_string();
+    let backup = harness.deployment.path().join("backup.sqlite").display().to_string();
+    for command in ["backup", "restore"] {
+        let output = cli::forebay(&harness, &[command, "--data", &data, &backup]);
+        assert!(output.status.success(), "{output:?}");
+    }
+    harness.restart().await?;
+    sign_out(&browser, &harness).await?;
+    browser.fill("token", &restored).await?;
+    browser.click_button("Sign in").await?;
+    browser.wait_for_text("--resume-tokens").await?;
+    sign_in(&browser, &create_token(&harness, "", "operate").await?).await?;
     browser.close().await
 }
 

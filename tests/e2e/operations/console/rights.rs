@@ -127,6 +127,32 @@ async fn tenant_is_offered_only_what_is_its_own() -> anyhow::Result<()> {
     scene.browser.close().await
 }
 
+/// The role `application` does not apply in the tenants of the configuration, which another role lets the token see.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn application_is_offered_nothing_in_a_configured_tenant() -> anyhow::Result<()> {
+    let scene = Scene::start().await?;
+    call(&scene.harness, 200, "PUT connections/crm?tenant=demo", json!({"fields": {"key": "a-key"}})).await?;
+    for role in ["monitor", "read"] {
+        scene.sign_in("", &["application", role]).await?;
+        assert_eq!(scene.buttons("/tenants/demo").await?, json!([]), "{role}");
+        assert_eq!(scene.buttons("/connections").await?, json!(["acme/crm.1 Reconnect…", "acme/crm.1 Disconnect…"]));
+        // The pack lets no application name a source.
+        let form = "let shown; \
+            const read = (form) => (shown = [...form.querySelectorAll('[name], option')].map((it) => it.name ?? it.value)); \
+            return visit('/flows').then(() => press('scripted child Start…', (form) => { \
+              read(form); form.elements.tenant.value = 'nobody'; \
+            })).then(() => shown)";
+        assert_eq!(scene.browser.run(form).await?, json!(["tenant", "acme", "held", "input"]));
+    }
+    // These roles apply in every tenant.
+    for roles in [&["application", "operate"][..], &["application", "monitor", "connect"]] {
+        scene.sign_in("", roles).await?;
+        assert!(scene.press_all("/tenants/demo").await? >= 3, "{roles:?}");
+    }
+    scene.browser.close().await
+}
+
 mod extended {
     use super::*;
 

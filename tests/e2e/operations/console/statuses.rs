@@ -150,6 +150,13 @@ async fn lane_is_failing_until_it_delivers() -> anyhow::Result<()> {
     assert!(screen.shows("operations?destination=erp", "missing-key").await?.contains("failing"));
     screen.shows("destinations/erp", "Delivery for demo is failing").await?;
     screen.browser.screenshot("failing-destination").await?;
+
+    let app = json!({"type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"}});
+    screen.call("PUT credentials/chat?shared=true", app).await?;
+    screen.call("PUT destinations/rooms", json!({"url": UNREACHABLE_URL, "credential": "chat"})).await?;
+    screen.send("rooms").await?;
+    let text = screen.shows("operations?destination=rooms", "`chat`").await?;
+    assert!(text.contains("failing") && text.contains("connect"), "{text}");
     screen.browser.close().await
 }
 

@@ -63,6 +63,26 @@ async fn signal_reaches_the_wait_on_its_page_or_none() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
+async fn signal_for_a_wait_that_is_over_approves_no_later_run() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = Harness::start(&["scripted"]).await?;
+    // The wait loses a race against a request, which the test releases once the dialog is open.
+    call(&harness, 200, "POST lanes/gate", json!({"destination": "sink", "gate": "paused"})).await?;
+    let ops = json!([{"race": [wait_for_go(), {"call": {"to": "sink"}}]}]);
+    let first = start_run(&harness, ops, "waiting").await?;
+    load(&browser, &harness, &format!("#/runs/{first}")).await?;
+    browser.click_button("Send signal…").await?;
+    call(&harness, 200, "POST lanes/gate", json!({"destination": "sink", "gate": "open"})).await?;
+    await_run(&harness, &first, |run| run["status"] == "succeeded").await?;
+    let outcome = confirm(&browser).await?;
+    assert!(outcome.contains("no run has received it"), "{outcome}");
+    start_run(&harness, json!([wait_for_go()]), "waiting").await?;
+    assert!(harness.admin().list_all("/api/v1/events", "&signal=consumed").await?.is_empty());
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn stale_page_leaves_a_gate_that_was_set_since() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let harness = Harness::start(&[]).await?;

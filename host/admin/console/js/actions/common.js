@@ -8,11 +8,11 @@ import { can } from "../session.js";
 const BUTTON_CLASSES = { primary: "plain", danger: "danger-muted", create: "primary" };
 
 /**
- * Returns a button that opens a confirmation dialog, or null if the token may not call `operation`. `kind` is
- * `primary`, `danger` or `create`. The other `options` are passed to `confirm`.
+ * Returns a button that opens a confirmation dialog, or null if the token may not call `operation` in `tenant`.
+ * `kind` is `primary`, `danger` or `create`. The other `options` are passed to `confirm`.
  */
-export function actionButton(text, kind, { operation, ...options }) {
-  if (!can(operation)) return null;
+export function actionButton(text, kind, { operation, tenant = undefined, ...options }) {
+  if (!can(operation, tenant)) return null;
   return button(text, BUTTON_CLASSES[kind], () =>
     confirm({ label: text.replace("…", ""), kind: kind === "danger" ? kind : "primary", ...options }),
   );

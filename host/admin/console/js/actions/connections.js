@@ -62,6 +62,7 @@ function describe({ app, name, label, account }) {
 function linkButton(label, app, fields, known) {
   return actionButton(`${label}…`, "primary", {
     operation: "create_connection_link",
+    tenant: known.tenant,
     title: `${label} to ${known.connection && known.connection !== "default" ? `${app} (${known.connection})` : app}`,
     paragraphs: ["Creates a link for the customer, which works once. There they give their consent or enter a key."],
     label: "Create link",
@@ -115,6 +116,7 @@ export function disconnect(item) {
   ];
   return actionButton("Disconnect…", "danger", {
     operation: "remove_connection",
+    tenant,
     title: `Disconnect ${tenant} from ${describe(item)}`,
     paragraphs: ["Runs the packs' disconnect flows, and revokes the grant if the app has a revocation URL."],
     fields: [
@@ -136,6 +138,7 @@ export function disconnect(item) {
 export function erase({ tenant, app, id }) {
   return actionButton("Erase…", "danger", {
     operation: "remove_connection.erase",
+    tenant,
     title: `Erase ${id} of ${tenant}`,
     paragraphs: ["Erases its records and state, and ends its waiting work. This cannot be undone."],
     command: () => `forebay connection delete ${selection(app, tenant, id)} --erase`,

@@ -225,19 +225,28 @@ export function editPackSettings(tenant, pack) {
 
 /** Returns the buttons that run, pause and change a schedule in a tenant. @param {Schema<"TenantSchedule">} schedule */
 export function scheduleActions(tenant, pack, schedule) {
-  const { name, app, state, every_seconds, operator_keys } = schedule;
-  if (!app && !isOperator()) return [];
+  const { name, offered, state, every_seconds, cron, time_zone, operator_keys } = schedule;
+  if (!offered && !isOperator()) return [];
   /** Like `actionButton`, unless an operator has set `key` and the token is not one's. */
   const keyButton = (key, text, options) =>
-    isOperator() || !operator_keys.includes(key) ? actionButton(text, "primary", options) : null;
+    isOperator() || !operator_keys.includes(key) ? actionButton(text, "primary", { ...options, tenant }) : null;
   const command = `forebay pack schedule ${pack} ${name} --tenant ${tenant}`;
   const change = async (keys) => {
     const changed = await send("PATCH", "/api/v1/packs/{pack}/schedules/{tenant}", { pack, tenant }, { name, ...keys });
     return stateMessage(`Schedule ${name}`, changed.state);
   };
-  const period = [
-    { name: "seconds", label: "Seconds", type: "number", value: every_seconds, hint: "Empty for the pack's." },
+  /** @type {Fields<"PATCH", "/api/v1/packs/{pack}/schedules/{tenant}">} */
+  const timing = [
+    { name: "cron", label: "Cron expression", value: cron, placeholder: "30 8 * * MON-FRI" },
+    { name: "time_zone", label: "Time zone", value: time_zone, placeholder: "Europe/Berlin" },
+    { name: "every_seconds", label: "Or a period in seconds", type: "number", value: every_seconds },
   ];
+  // The API removes a key that is 0 or empty.
+  const timingChanges = (values) => {
+    const entries = Object.entries(changes(timing, values));
+    return Object.fromEntries(entries.map(([key, value]) => [key, value ?? (key === "every_seconds" ? 0 : "")]));
+  };
+  const option = ([key, value]) => `--${key.replace("_", "-")} ${shellQuote(String(value))}`;
   const verb = state === "paused" ? "Resume" : "Pause";
   return [
     keyButton("paused", "Run now…", {
@@ -256,13 +265,14 @@ export function scheduleActions(tenant, pack, schedule) {
       command: `${command} --${verb.toLowerCase()}`,
       run: () => change({ paused: state !== "paused" }),
     }),
-    keyButton("every_seconds", "Period…", {
+    keyButton("cron", "Times…", {
       operation: "patch_schedule",
-      title: `Period of ${name} for ${tenant}`,
+      title: `Times of ${name} for ${tenant}`,
+      paragraphs: ["Empty fields use the pack's. A new cron expression replaces a period, and the other way round."],
       label: "Save",
-      fields: period,
-      command: ({ seconds }) => `${command} --every-seconds ${Number(seconds)}`,
-      run: (values) => saveIfChanged(changes(period, values), ({ seconds }) => change({ every_seconds: seconds ?? 0 })),
+      fields: timing,
+      command: (values) => [command, ...Object.entries(timingChanges(values)).map(option)].join(" "),
+      run: (values) => saveIfChanged(timingChanges(values), change),
     }),
   ];
 }

@@ -21,14 +21,14 @@ const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Arra
  * @param {Schema<"DeclaredFlow">} flow
  * @param {string[]} tenants The names to suggest.
  */
-export function startRun(pack, { name: flow, scheduled, offered }, tenants) {
+export function startRun(pack, { name: flow, scheduled, offered, with_source_key }, tenants) {
   if (!offered && !isOperator()) return null;
   // Confirming again after a lost response must not start a second run.
   const idempotencyKey = newIdempotencyKey();
   const inputFields = [
     { name: "input", label: "Input", type: "json", rows: 8, hint: "Any JSON value. Leave empty for null." },
     { name: "source_key", label: "Source key", hint: "Runs with the same key execute in order.", advanced: true },
-  ];
+  ].filter(({ name }) => name !== "source_key" || with_source_key || isOperator());
   return actionButton("Start…", "primary", {
     operation: "start_run",
     title: `Start ${flow} of ${pack}`,

@@ -16,7 +16,7 @@ export async function flows({ get }) {
   ]);
   const active = packs.items.filter(({ stage }) => stage === "active");
   const rows = active.flatMap((item) => item.flows.map((flow) => ({ ...item, flow })));
-  const names = tenants.items.map(({ name }) => name);
+  const names = tenants.items.map(({ name }) => name).filter((name) => can("start_run", name));
   /** @type {ColumnsOf<(typeof rows)[number]>} */
   const columns = [
     ["Flow", ({ pack, flow }) => link(flow.name, "/runs", { pack, flow: flow.name }), "wide primary"],

@@ -183,9 +183,9 @@ async function schedulePanel(get, tenant, packs) {
     ["Details", ({ last }) => last && runDetails(last), "clip stacked details-column"],
     [
       "Next run",
-      ({ schedule: { state, next_at: at, cadence, every_seconds: ownPeriod } }) => [
+      ({ schedule: { state, next_at: at, cadence, every_seconds, cron, time_zone } }) => [
         state === "active" && at ? h("time", { datetime: at, title: at }, relative(at)) : badge(state),
-        hint(`${cadence}${ownPeriod ? ", for this tenant" : ""}`),
+        hint(`${cadence}${every_seconds || cron || time_zone ? ", for this tenant" : ""}`),
       ],
       "name",
     ],
