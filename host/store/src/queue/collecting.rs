@@ -33,7 +33,7 @@ use forebay_core::model::source_rules::{
 };
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
-use forebay_sql::{Lock, Query, Row, SqlError, columns, corrupt, from_row, query};
+use forebay_sql::{Class, Lock, Query, ReadBatch, Row, SqlError, columns, corrupt, from_row, query};
 
 use super::candidate::Candidate;
 use super::lane::LaneKey;
@@ -45,6 +45,9 @@ use crate::commit::transaction::{Scope, Transaction};
 /// Number of the blocked runs ahead of a new one to which its `when_running` applies, besides the head.
 const EARLIER_RUNS_MAX: usize = 256;
 
+/// Number of times that an arrival looks for the current heads of its lanes.
+const HEAD_READS_MAX: usize = 3;
+
 const SET_RULES: &str =
     "UPDATE work_item {index:PRIMARY} SET source_rules = :rules FROM {batch} WHERE ordinal = :ordinal";
 const MARK_EVENT: &str = "UPDATE event {index:PRIMARY} SET may_collect = 1 FROM {batch} WHERE ordinal = :ordinal";
@@ -53,6 +56,9 @@ const HEADS: &str = "
     SELECT work_item.ordinal, lane.id AS lane_id, lane.head
     FROM {batch} {join} work_item {index:PRIMARY} ON work_item.ordinal = :ordinal
     {join} lane {index:PRIMARY} ON lane.id = work_item.source_lane_id";
+
+const LOCK_HEAD: &str =
+    "SELECT ordinal FROM {batch} {join} work_item {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 const FIRST_BLOCKED: &str = "
     SELECT ordinal, waiting_source AS lane_id FROM work_item {index:work_item_waiting_source}
@@ -183,9 +189,35 @@ pub(super) async fn lock_heads(tx: &mut Transaction<'_>, lanes: BTreeSet<&LaneKe
     if lanes.is_empty() || !tx.connection.engine().is_server() {
         return Ok(());
     }
-    let lookups = Vec::from_iter(lanes.into_iter().map(|key| key.select(Lock::None)));
-    let heads: Vec<Option<i64>> = tx.connection.query(lookups).await?.all(|row| row.get("head"))?;
-    lock(tx, heads.into_iter().flatten().collect()).await.map(drop)
+    let mut locked = BTreeSet::new();
+    for _ in 0..HEAD_READS_MAX {
+        let lookups = Vec::from_iter(lanes.iter().map(|key| key.select(Lock::None)));
+        let heads: Vec<Option<i64>> = tx.connection.query(lookups).await?.all(|row| row.get("head"))?;
+        // A head may have left its lane while this waited for it.
+        let unlocked = Vec::from_iter(heads.into_iter().flatten().filter(|head| locked.insert(*head)));
+        if unlocked.is_empty() {
+            break;
+        }
+        let locks = BTreeSet::from_iter(unlocked).into_iter().map(|ordinal| query!(LOCK_HEAD, ordinal));
+        tx.connection.query(locks).await?;
+    }
+    Ok(())
+}
+
+/// Fails with a conflict if another transaction holds one of `heads`, which [`lock_heads`] has then missed. That
+/// transaction may be waiting for the lane, and a server can take a second to notice a deadlock.
+async fn check_heads(tx: &mut Transaction<'_>, heads: &BTreeSet<i64>) -> Result<(), SqlError> {
+    if !tx.connection.engine().skips_locked() {
+        return Ok(());
+    }
+    let mut reads = ReadBatch::default();
+    let locked = reads.add(heads.iter().map(|&ordinal| query!(LOCK_HEAD, ordinal).with_lock(Lock::SkipLocked)));
+    let existing = reads.add(heads.iter().map(|&ordinal| query!(LOCK_HEAD, ordinal).with_lock(Lock::None)));
+    let results = reads.fetch(&mut tx.connection).await?;
+    if results.read::<i64, _>(locked)?.len() < results.read::<i64, _>(existing)?.len() {
+        return Err(SqlError::new(Class::Conflict, "the new head of a lane is locked".to_owned()));
+    }
+    Ok(())
 }
 
 /// Stores the rules of runs that have just been created, and leaves the rest to [`settle`].
@@ -220,6 +252,7 @@ pub(crate) async fn settle(tx: &mut Transaction<'_>, now: Timestamp) -> Result<V
             *contested.entry(lane).or_insert(EARLIER_RUNS_MAX) += 1;
         }
     }
+    check_heads(tx, &ordinals).await?;
     let lookups = contested.into_iter().map(|(lane_id, limit)| query!(LAST_BLOCKED, lane_id, limit));
     ordinals.extend(tx.connection.query_all::<i64, _>(lookups).await?);
     let lanes = lock(tx, ordinals).await?;
