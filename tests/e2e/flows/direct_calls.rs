@@ -129,6 +129,7 @@ async fn bytes_pass_unparsed_and_each_side_has_its_own_framing() -> anyhow::Resu
         ("x-tag", "b"),
         ("connection", "x-hop"),
         ("x-hop", "1"),
+        ("x-http-method-override", "PATCH"),
         ("cookie", "console=1"),
         ("x-original-url", "/admin"),
     ] {
@@ -147,6 +148,7 @@ async fn bytes_pass_unparsed_and_each_side_has_its_own_framing() -> anyhow::Resu
     assert_eq!(sent.headers["content-length"], "3000000");
     assert_eq!(sent.headers["content-type"], "multipart/form-data; boundary=x");
     assert_eq!(sent.headers["content-encoding"], "gzip");
+    assert_eq!(sent.headers["x-http-method-override"], "PATCH");
     for name in ["transfer-encoding", "x-hop", "cookie", "x-original-url"] {
         assert!(!sent.headers.contains_key(name), "{name}");
     }
@@ -389,6 +391,39 @@ async fn calls_and_steps_share_their_permits_and_pauses() -> anyhow::Result<()> 
     host.env.waiting_at(&host.env.send("k", step("/never")).await?, 0).await?;
     assert_eq!(host.call("GET acme/crm/ok").await?, "200 ok");
     assert_eq!(host.count("/crm/never"), 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_with_a_slow_api_gets_only_its_share_of_the_calls() -> anyhow::Result<()> {
+    const CALLS: usize = 32;
+    let mut host = Host::start(json!({})).await?;
+    // This leaves applications at most 64 connections, of which direct calls get half.
+    host.env.harness.deployment.host.limits = Some("ulimit -n 1024".to_owned());
+    host.env.crash().await?;
+    host.await_call("GET acme/crm/ok", "200 ok").await?;
+    let latch = host.env.hold("/crm/slow");
+    let mut calls = tokio::task::JoinSet::new();
+    for sent in 1..=CALLS {
+        let request = host.request("GET acme/crm/slow").header("host", "localhost").body(Full::default())?;
+        let mut connection = Connection::open(host.env.harness.admin().address).await?;
+        calls.spawn(async move { connection.send(request).await });
+        tokio::select! {
+            arrived = host.env.await_requests("/crm/slow", sent) => arrived?,
+            Some(refused) = calls.join_next() => {
+                let refused = refused??;
+                assert_eq!(summary(&refused), "429 rate_limited");
+                assert!(refused.json()?.to_string().contains("its share"), "{refused:?}");
+                break;
+            }
+        }
+    }
+    assert!((1..CALLS).contains(&calls.len()), "{} calls are in progress", calls.len());
+    assert_eq!(host.call("GET demo/crm/ok").await?, "200 ok");
+    latch.open();
+    for response in calls.join_all().await {
+        assert_eq!(summary(&response?), "200 slow");
+    }
     Ok(())
 }
 

@@ -18,6 +18,9 @@ pub(super) const RELAYED: HeaderName = HeaderName::from_static("forebay-relayed"
 /// Is `manual` if the caller wants a redirect as the response.
 const REDIRECT: HeaderName = HeaderName::from_static("forebay-redirect");
 
+/// Request headers that a message's sender may not set, but without which a call would mean something else.
+const FOR_THE_PROVIDER: [&str; 5] =
+    ["content-type", "user-agent", "x-http-method", "x-http-method-override", "x-method-override"];
 /// Request headers that concern the host, besides those that are reserved for it.
 const FOR_THE_HOST: [&str; 6] = ["accept-encoding", "authorization", "cookie", "origin", "referer", "via"];
 
@@ -62,7 +65,7 @@ fn end_to_end(headers: &HeaderMap) -> impl Iterator<Item = (&HeaderName, &Header
 /// Returns the headers of a request that go to the provider.
 pub(super) fn to_provider(headers: &HeaderMap) -> HeaderMap {
     let is_passed = |name: &HeaderName| {
-        matches!(name.as_str(), "content-type" | "user-agent")
+        FOR_THE_PROVIDER.contains(&name.as_str())
             || !is_privileged_header(name.as_str()) && !FOR_THE_HOST.contains(&&*fold_header(name.as_str()))
     };
     end_to_end(headers).filter(|(name, _)| is_passed(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
