@@ -7,6 +7,8 @@ export const ROUTES = {
   set_connection: ["PUT", "/api/v1/connections/{app}"],
   create_connection_link: ["POST", "/api/v1/connections/{app}/links"],
   send_messages: ["POST", "/api/v1/messages"],
+  list_schedules: ["GET", "/api/v1/packs/{pack}/schedules/{tenant}"],
+  patch_schedule: ["PATCH", "/api/v1/packs/{pack}/schedules/{tenant}"],
   list_runs: ["GET", "/api/v1/runs"],
   start_run: ["POST", "/api/v1/runs"],
   show_run: ["GET", "/api/v1/runs/{id}"],
@@ -46,6 +48,24 @@ export type ErrorCode =
 
 export interface components {
     schemas: {
+        /** Gives one run all the events that have gathered for a source key. */
+        Collect: {
+            /**
+             * Format: uint32
+             * It starts as soon as it has this many events, and takes no more. Defaults to 100, and is at most 1,000.
+             */
+            max_events?: number | null;
+            /**
+             * Format: uint64
+             * It starts at the latest this long after its first event. At most seven days.
+             */
+            max_wait_ms: number;
+            /**
+             * Format: uint64
+             * The run starts once no event has arrived for this long. Defaults to `max_wait_ms`.
+             */
+            quiet_ms?: number | null;
+        };
         /** A tenant's connection to an app. Its keys and tokens are never returned. */
         Connection: {
             /** The customer's account ID at the provider, if it is known. */
@@ -346,6 +366,8 @@ export interface components {
         RouteName: string;
         /** A job: what a start, a webhook, a schedule or a timer has caused. It keeps its ID when its flow continues as a new execution, and when it is replayed after a failure. */
         Run: {
+            /** ID of the run that has taken its event into a batch. This one is then `ignored`. */
+            collected_by: components["schemas"]["RunId"] | null;
             /** ID of the connection that it belongs to, or null if it is the tenant's own. */
             connection: components["schemas"]["ConnectionId"] | null;
             /** When it was started. */
@@ -401,6 +423,41 @@ export interface components {
          * @enum {string}
          */
         RunStatus: "queued" | "running" | "waiting" | "retrying" | "cancelling" | "succeeded" | "ignored" | "failed" | "cancelled";
+        /** The schedules of a pack in one tenant. */
+        Schedules: {
+            /** In the order of the manifest. */
+            items: components["schemas"]["TenantSchedule"][];
+        };
+        /**
+         * Whether a schedule ticks for a tenant.
+         * @enum {string}
+         */
+        ScheduleState: "active" | "paused" | "not_connected" | "held";
+        /** A change to a schedule in one tenant. Omitted keys are unchanged. */
+        ScheduleUpdate: {
+            /** The name or ID of the only connection to change it for. That stays paused while its tenant is. */
+            connection?: string | null;
+            /**
+             * A cron expression with five fields, which replaces any period. An empty one removes it.
+             * @example 30 8 * * MON-FRI
+             * @example @daily
+             */
+            cron?: string | null;
+            /**
+             * Format: uint32
+             * The period in seconds, which replaces any `cron`. 0 removes it, so that the manifest's cadence applies again, or for a connection that of its tenant.
+             */
+            every_seconds?: number | null;
+            /** Name of the schedule. */
+            name: components["schemas"]["RouteName"];
+            /** Whether it is paused. If it has missed any ticks when it is resumed, it runs once. */
+            paused?: boolean | null;
+            /**
+             * The IANA time zone of the cron expression, which may be the manifest's. An empty one removes it.
+             * @example Asia/Tokyo
+             */
+            time_zone?: string | null;
+        };
         /** Messages that are stored in order: all of them, or none. */
         SendBatch: {
             /** The messages. */
@@ -498,6 +555,8 @@ export interface components {
         };
         /** Request body of `POST /api/v1/runs`. */
         StartRun: {
+            /** With `source_key`: gives one run the inputs of all starts that gather for the flow and key. */
+            collect?: components["schemas"]["Collect"] | null;
             /** The name or ID of the connection that the run belongs to. For a flow, that may also be a disconnected or replaced one. By default, a flow's run is the tenant's, and a schedule with an `app` runs for the only connection. */
             connection?: string | null;
             /** One of the `api.flows` in the pack's manifest. An operator of all tenants can start any of its `flows`. */
@@ -510,6 +569,8 @@ export interface components {
             pack: components["schemas"]["PackName"];
             /** Runs of the pack with the same key execute one at a time, in order, and share their state. 1 to 512 bytes. Except for an operator of all tenants, the flow must be in the manifest's `api.with_source_key`. */
             source_key?: string | null;
+            /** With `source_key`: what happens while the key has an unfinished run of the flow. Defaults to `wait`. */
+            when_running?: components["schemas"]["WhenRunning"] | null;
         };
         /** The response that a flow receives for a step which is resolved as `published`. It has at most one kind of body. */
         SuppliedResponse: {
@@ -554,6 +615,34 @@ export interface components {
         TenantNotice: {
             /** Its name. */
             tenant: components["schemas"]["TenantName"];
+        };
+        /** A schedule in one tenant. */
+        TenantSchedule: {
+            /** The app to which the tenant must be connected, if any. */
+            app: components["schemas"]["CredentialName"] | null;
+            /** When it ticks, such as `every 3600 s`. */
+            cadence: string;
+            /** The connection that the request has named. If null, `state` and `next_at` are those of the one that is due first. */
+            connection: components["schemas"]["ConnectionId"] | null;
+            /** Its own cron expression. */
+            cron: string | null;
+            /**
+             * Format: uint32
+             * The period of the tenant or connection, if it has its own.
+             */
+            every_seconds: number | null;
+            /** Its name. Starting the flow of this name runs it now. */
+            name: components["schemas"]["RouteName"];
+            /** When its next run starts, or null unless it is active. */
+            next_at: components["schemas"]["Timestamp"] | null;
+            /** Whether the application and the tenant may control it, because it has an `app` or is in `api.schedules`. */
+            offered: boolean;
+            /** The keys of a change that an operator has fixed. Only an operator can change them, or run the schedule while `paused` is among them. */
+            operator_keys: string[];
+            /** Whether it ticks. */
+            state: components["schemas"]["ScheduleState"];
+            /** Its own time zone. */
+            time_zone: string | null;
         };
         /** Changes to a tenant. An omitted key is unchanged, and null resets a key other than `state` to its default. */
         TenantSettings: {
@@ -636,7 +725,12 @@ export interface components {
          * Why a run waits.
          * @enum {string}
          */
-        WaitReason: "queued" | "earlier_run" | "hold" | "sleep" | "signal" | "child" | "request" | "retry" | "rate_limit" | "destination_paused" | "destination_failing" | "uncertain" | "connection_missing" | "connection_rejected";
+        WaitReason: "queued" | "earlier_run" | "hold" | "collecting" | "sleep" | "signal" | "child" | "request" | "retry" | "rate_limit" | "destination_paused" | "destination_failing" | "uncertain" | "connection_missing" | "connection_rejected";
+        /**
+         * What a new event does while its source key has an unfinished run of the same flow.
+         * @enum {string}
+         */
+        WhenRunning: "wait" | "skip" | "replace";
     };
     responses: never;
     parameters: never;
@@ -815,6 +909,57 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["SendResponse"];
+                };
+            };
+        };
+    };
+    list_schedules: {
+        parameters: {
+            query?: {
+                /** The name or ID of a connection. Only the schedules of its app are then listed, as they apply to it. */
+                connection?: string;
+            };
+            header?: never;
+            path: {
+                pack: string;
+                tenant: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Schedules"];
+                };
+            };
+        };
+    };
+    patch_schedule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                pack: string;
+                tenant: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ScheduleUpdate"];
+            };
+        };
+        responses: {
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TenantSchedule"];
                 };
             };
         };
