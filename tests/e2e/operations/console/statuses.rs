@@ -155,8 +155,8 @@ async fn lane_is_failing_until_it_delivers() -> anyhow::Result<()> {
     screen.call("PUT credentials/chat?shared=true", app).await?;
     screen.call("PUT destinations/rooms", json!({"url": UNREACHABLE_URL, "credential": "chat"})).await?;
     screen.send("rooms").await?;
-    let text = screen.shows("operations?destination=rooms", "`chat`").await?;
-    assert!(text.contains("failing") && text.contains("connect"), "{text}");
+    let text = screen.shows("operations?destination=rooms", "not connected to chat").await?;
+    assert!(text.contains("failing"), "{text}");
     screen.browser.close().await
 }
 

@@ -110,7 +110,19 @@ async fn application_follows_the_first_import_and_its_own_descendants() -> anyho
 /// The application reads each run that it is notified of, even once that has recovered, and no other run of a webhook.
 #[tokio::test(flavor = "multi_thread")]
 async fn application_reads_the_runs_that_it_is_notified_of() -> anyhow::Result<()> {
-    let (harness, root) = start(&["scripted"], "[notifications]\ndestination = 'notifications'").await?;
+    read_notified_runs("").await
+}
+
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn application_reads_notified_runs_on_a_database_server() -> anyhow::Result<()> {
+    let url = Backend::current().create_database();
+    read_notified_runs(&format!("[database]\nurl = '{url}'\n[store]\nshards = 1")).await
+}
+
+async fn read_notified_runs(database: &str) -> anyhow::Result<()> {
+    let settings = format!("[notifications]\ndestination = 'notifications'\n{database}");
+    let (harness, root) = start(&["scripted"], &settings).await?;
     let app = root.create_token("app --role application --tenant demo");
     let status =
         async |client: &Client, run: &Value| client.call(&format!("GET runs/{}", id(run)), Value::Null).await.0;

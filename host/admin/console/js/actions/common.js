@@ -11,7 +11,7 @@ const BUTTON_CLASSES = { primary: "plain", danger: "danger-muted", create: "prim
  * Returns a button that opens a confirmation dialog, or null if the token may not call `operation` in `tenant`.
  * `kind` is `primary`, `danger` or `create`. The other `options` are passed to `confirm`.
  */
-export function actionButton(text, kind, { operation, tenant = undefined, ...options }) {
+export function actionButton(text, kind, { operation, tenant = "", ...options }) {
   if (!can(operation, tenant)) return null;
   return button(text, BUTTON_CLASSES[kind], () =>
     confirm({ label: text.replace("…", ""), kind: kind === "danger" ? kind : "primary", ...options }),
