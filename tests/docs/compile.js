@@ -27,6 +27,7 @@ const TSCONFIG = {
     paths: {
       "forebay-sdk": [join(ROOT, "sdk/typescript/src/index.ts")],
       "forebay-sdk/client": [join(ROOT, "sdk/typescript/client/index.ts")],
+      "eventsource-parser": [join(HERE, "node_modules/eventsource-parser/dist/index.d.ts")],
       "forebay-sdk/testing": [join(ROOT, "sdk/typescript/src/testing.ts")],
     },
   },

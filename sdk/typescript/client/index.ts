@@ -6,6 +6,7 @@
 import type { components, operations } from "./api.js";
 import { DirectCaller, type DirectOptions, type DirectRequest } from "./direct.js";
 import { ApiError } from "./errors.js";
+import { type FeedEvent, type FeedOptions, follow, hasEnded, runsOf } from "./feed.js";
 import { stringifyJson } from "./json.js";
 import { Notifications } from "./notifications.js";
 import { type CallOptions, Transport, type TransportOptions, checkName, sleep } from "./transport.js";
@@ -13,8 +14,10 @@ import { type CallOptions, Transport, type TransportOptions, checkName, sleep } 
 export type { ErrorCode } from "./api.js";
 export type { DirectOptions, DirectRequest } from "./direct.js";
 export { ApiError, ForebayError, UnreachableError, VerificationError } from "./errors.js";
+export { followRun, hasEnded } from "./feed.js";
+export type { FeedEvent, FeedOptions, FollowRunOptions, StreamedResponse } from "./feed.js";
 export type { Notification, Notifications, RequestHeaders } from "./notifications.js";
-export type { CallOptions } from "./transport.js";
+export type { CallOptions, RequestOptions } from "./transport.js";
 export type { Connections, Messages, Runs, Schedules, Tenants };
 
 type Schemas = components["schemas"];
@@ -26,6 +29,7 @@ export type ListedRun = Schemas["ListedRun"];
 export type Resolution = Schemas["Resolution"];
 export type Run = Schemas["Run"];
 export type RunStatus = Schemas["RunStatus"];
+export type RunToken = Schemas["RunToken"];
 export type ScheduleUpdate = Schemas["ScheduleUpdate"];
 export type SendMessage = Schemas["SendMessage"];
 export type SendResult = Schemas["SendResult"];
@@ -66,12 +70,13 @@ export interface RunOptions extends CallOptions {
 
 /** The options of {@link Runs.watch}. */
 export interface WatchOptions extends RunOptions {
-  /** How often to look for a change. Defaults to a second. The end of the run is seen at once. */
+  /** @deprecated It has no effect, because the host sends each change. */
   intervalMs?: number;
 }
 
 const PAGE_ITEMS = 100;
-const WATCH_INTERVAL_MS = 1_000;
+/** The least time between two requests that wait for a run. */
+const WAIT_INTERVAL_MS = 1_000;
 /** The longest wait of one request. Proxies commonly give up after a minute. */
 const WAIT_MS_MAX = 30_000;
 /** A listed step is no longer held, or the token may see its run without being allowed to resolve it. */
@@ -113,11 +118,6 @@ export class Forebay {
     const caller = new DirectCaller(this.#transport, tenant, destination, connection);
     return (input, init) => caller.fetch(input, init);
   }
-}
-
-/** Returns whether a run has ended, in any way. */
-export function hasEnded(run: Pick<Run, "status">): boolean {
-  return ["succeeded", "ignored", "failed", "cancelled"].includes(run.status);
 }
 
 /** The application's customers. */
@@ -251,29 +251,47 @@ class Runs {
   /** Returns a run once it has ended. That includes a failure, so check its `status`. */
   async wait(id: string, options: RunOptions = {}): Promise<Run> {
     await this.#checkTenant(id, options);
+    const { signal } = options;
     for (;;) {
-      const run = await this.#poll(id, WAIT_MS_MAX, options.signal);
+      const earliest = performance.now() + WAIT_INTERVAL_MS;
+      // With `wait_ms`, the host confirms that the commit which ended the run cannot be lost any more.
+      const run = await this.#transport.call("show_run", { path: { id }, query: { wait_ms: WAIT_MS_MAX }, signal });
       if (hasEnded(run)) return run;
+      // A host that is stopping answers at once, which must not cause a busy loop.
+      await sleep(Math.max(earliest - performance.now(), 0), signal);
     }
   }
 
   /**
    * Yields a run as it is now, and again when its status, error, reason for waiting or progress has changed. The last
-   * value is that of the ended run. A state that lasts for less than `intervalMs` may be missed.
+   * value is that of the ended run. A short state may be missed.
    */
   async *watch(id: string, options: WatchOptions = {}): AsyncGenerator<Run, void> {
     await this.#checkTenant(id, options);
-    const { intervalMs = WATCH_INTERVAL_MS, signal } = options;
-    const waitMs = Math.min(Math.max(Math.ceil(intervalMs), 1), WAIT_MS_MAX);
+    const url = this.#transport.url("follow_run", { path: { id } });
     let previous: string | undefined;
-    for (;;) {
-      // The first request waits too, because only then is an end that it reports known to be durable.
-      const run = await this.#poll(id, previous === undefined ? 1 : waitMs, signal);
+    for await (const run of runsOf({ transport: this.#transport, url }, options.signal)) {
       const current = stringifyJson([run.status, run.error, run.waiting, run.progress]);
       if (current !== previous) yield run;
-      if (hasEnded(run)) return;
       previous = current;
     }
+  }
+
+  /** Yields a run's feed from its start: its changes, emitted values and streamed responses. It ends with the run. */
+  async *follow(id: string, options: RunOptions & FeedOptions = {}): AsyncGenerator<FeedEvent, void> {
+    await this.#checkTenant(id, options);
+    const url = this.#transport.url("follow_run", { path: { id } });
+    yield* follow({ transport: this.#transport, url }, options);
+  }
+
+  /**
+   * Returns a short-lived token that can only read the feeds of this run and its descendants. Give its `url` to a
+   * browser, for {@link followRun}. It expires after 15 minutes by default.
+   */
+  async createToken(id: string, options: RunOptions & { expiresInSecs?: number } = {}): Promise<RunToken> {
+    await this.#checkTenant(id, options);
+    const body = { expires_in_secs: options.expiresInSecs };
+    return this.#transport.call("create_run_token", { path: { id }, body, signal: options.signal });
   }
 
   /**
@@ -334,20 +352,6 @@ class Runs {
   /** Throws if `options` has a tenant to which the run does not belong. A run never changes its tenant. */
   async #checkTenant(id: string, options: RunOptions): Promise<void> {
     if ("tenant" in options) await this.get(id, options);
-  }
-
-  /**
-   * Returns a run when it has ended, or after up to `waitMs`.
-   *
-   * Only a request with `wait_ms` makes the host confirm that the commit which ended the run cannot be lost any more.
-   */
-  async #poll(id: string, waitMs: number, signal?: AbortSignal): Promise<Run> {
-    const earliest = performance.now() + Math.min(waitMs, WATCH_INTERVAL_MS);
-    const run = await this.#transport.call("show_run", { path: { id }, query: { wait_ms: waitMs }, signal });
-    // A host that is stopping answers at once, which must not cause a busy loop.
-    const pauseMs = earliest - performance.now();
-    if (pauseMs > 0 && !hasEnded(run)) await sleep(pauseMs, signal);
-    return run;
   }
 }
 

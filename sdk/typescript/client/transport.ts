@@ -2,6 +2,8 @@
 //
 // Any request may be sent several times, so every operation in `ROUTES` must be idempotent or carry an idempotency key.
 
+import { type EventSourceMessage, createParser } from "eventsource-parser";
+
 import { ROUTES, type operations } from "./api.js";
 import { ApiError, UnreachableError } from "./errors.js";
 import { parseJson, stringifyJson } from "./json.js";
@@ -9,6 +11,8 @@ import { parseJson, stringifyJson } from "./json.js";
 const RETRY_FOR_MS = 60_000;
 /** The host gives up on a request after 30 seconds, and its answer is more useful than our own timeout. */
 const TIMEOUT_MS = 35_000;
+/** How often a host sends a comment on a quiet stream of events. */
+const PING_INTERVAL_MS = 15_000;
 const BACKOFF_MS_MIN = 100;
 const BACKOFF_MS_MAX = 5_000;
 /** A timer with a longer delay fires at once. */
@@ -18,11 +22,15 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 const LASTING_CODES = ["too_many_failures", "quota_exceeded", "tenant_disabled"];
 
 /** How the client reaches a host. */
-export interface TransportOptions {
+export interface TransportOptions extends RequestOptions {
   /** The URL of the admin listener, such as `http://127.0.0.1:8081`. */
   url: string | URL;
   /** An API token, normally with the role `application`. */
   token?: string;
+}
+
+/** How the client makes and retries its requests. */
+export interface RequestOptions {
   /** For how long after its first failure a request is retried. Defaults to a minute. 0 turns retries off. */
   retryForMs?: number;
   /** The time limit of one attempt, in addition to the time for which it waits for a run. Defaults to 35 seconds. */
@@ -46,7 +54,9 @@ interface Call<Id extends keyof operations> extends CallOptions {
   body?: Json<operations[Id]["requestBody"]>;
 }
 
-type Attempt = { reply: unknown } | { error: ApiError | UnreachableError; retryAfterMs: number };
+/** @internal */
+export type Failure = { error: ApiError | UnreachableError; retryAfterMs: number };
+type Attempt = { reply: unknown } | Failure;
 
 /** @internal */
 export class Transport {
@@ -78,25 +88,71 @@ export class Transport {
 
   /** Calls an operation until it succeeds, fails for good or runs out of time. */
   async call<Id extends keyof operations>(id: Id, call: Call<Id>): Promise<Reply<Id>> {
-    const [method, template] = ROUTES[id];
-    const url = new URL(this.base + fillPath(template, call.path ?? {}));
-    for (const [name, value] of Object.entries(call.query ?? {})) {
-      if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
-    }
+    const [method] = ROUTES[id];
+    const url = this.url(id, call);
     const timeoutMs = this.#timeoutMs + Number(url.searchParams.get("wait_ms"));
     const body = stringifyJson(call.body);
     // Following a redirect could turn a POST into a GET, whose success would mean nothing.
     const request: RequestInit = { method, headers: this.#headers, body, redirect: "manual" };
 
-    let deadline: number | undefined;
-    for (let backoffMs = BACKOFF_MS_MIN; ; backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)) {
+    const retries = this.retries();
+    for (;;) {
       const attempt = await this.#attempt(url, request, timeoutMs, call.signal);
       if ("reply" in attempt) return attempt.reply as Reply<Id>;
-      deadline ??= performance.now() + this.#retryForMs;
-      // The jitter keeps the clients of a restarting host from returning all at once.
-      const delayMs = attempt.retryAfterMs + backoffMs * (0.5 + Math.random() / 2);
-      if (!isTransient(attempt.error) || performance.now() + delayMs > deadline) throw attempt.error;
-      await sleep(delayMs, call.signal);
+      await retries.afterFailure(attempt, call.signal);
+    }
+  }
+
+  /** Returns the URL of an operation. */
+  url<Id extends keyof operations>(id: Id, call: Call<Id>): URL {
+    const url = new URL(this.base + fillPath(ROUTES[id][1], call.path ?? {}));
+    for (const [name, value] of Object.entries(call.query ?? {})) {
+      if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
+    }
+    return url;
+  }
+
+  retries(): Retries {
+    return new Retries(this.#retryForMs);
+  }
+
+  /** Yields the server-sent events of one request, and last its failure, unless the host has ended the response. */
+  async *listen(url: URL, signal?: AbortSignal): AsyncGenerator<EventSourceMessage | Failure, void> {
+    const controller = new AbortController();
+    // The time only counts while the client waits for the host, and not while its caller handles an event.
+    const within = <Value>(timeoutMs: number, promise: Promise<Value>) => {
+      const timer = abortAfter(controller, timeoutMs);
+      return promise.finally(() => clearTimeout(timer));
+    };
+    // With a content type, a browser would first have to ask for permission.
+    const headers = new Headers(this.#headers);
+    headers.delete("content-type");
+    headers.set("accept", "text/event-stream");
+    const either = signal ? AbortSignal.any([signal, controller.signal]) : controller.signal;
+    try {
+      signal?.throwIfAborted();
+      const request: RequestInit = { method: "GET", headers, redirect: "manual", signal: either };
+      const response = await within(this.#timeoutMs, (this.#fetch ?? fetch)(url, request));
+      if (!response.ok || !response.body || !response.headers.get("content-type")?.startsWith("text/event-stream")) {
+        return yield toFailure(response, await within(this.#timeoutMs, response.text()));
+      }
+      const events: EventSourceMessage[] = [];
+      const parser = createParser({ onEvent: (event) => events.push(event) });
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+      for (;;) {
+        const { done, value } = await within(this.#timeoutMs + PING_INTERVAL_MS, reader.read());
+        if (done) return;
+        parser.feed(value);
+        for (const event of events.splice(0)) {
+          yield event;
+          signal?.throwIfAborted();
+        }
+      }
+    } catch (cause) {
+      signal?.throwIfAborted();
+      yield unanswered("GET", url, cause);
+    } finally {
+      controller.abort();
     }
   }
 
@@ -112,23 +168,75 @@ export class Transport {
     signal?.throwIfAborted();
     const controller = new AbortController();
     const abort = () => controller.abort();
-    const timeOut = () => controller.abort(new DOMException(`no response within ${timeoutMs} ms`, "TimeoutError"));
-    const timer = setTimeout(timeOut, Math.min(timeoutMs, TIMER_MS_MAX));
+    const timer = abortAfter(controller, timeoutMs);
     signal?.addEventListener("abort", abort);
     try {
       const response = await (this.#fetch ?? fetch)(url, { ...request, signal: controller.signal });
       return interpret(response, await response.text());
     } catch (cause) {
       signal?.throwIfAborted();
-      const error = new UnreachableError(`Forebay at ${url.origin} did not answer ${request.method} ${url.pathname}`, {
-        cause,
-      });
-      return { error, retryAfterMs: 0 };
+      return unanswered(request.method, url, cause);
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", abort);
     }
   }
+}
+
+/**
+ * The pauses between the attempts of one call.
+ *
+ * @internal
+ */
+export class Retries {
+  readonly #retryForMs: number;
+  #backoffMs = BACKOFF_MS_MIN;
+  #deadline: number | undefined;
+
+  constructor(retryForMs: number) {
+    this.#retryForMs = retryForMs;
+  }
+
+  /** Waits until the next attempt is due, or throws the error if there will be none. */
+  async afterFailure({ error, retryAfterMs }: Failure, signal?: AbortSignal): Promise<void> {
+    this.#deadline ??= performance.now() + this.#retryForMs;
+    const delayMs = retryAfterMs + this.#nextBackoffMs();
+    if (!isTransient(error) || performance.now() + delayMs > this.#deadline) throw error;
+    await sleep(delayMs, signal);
+  }
+
+  /** Waits before a stream that the host has ended is opened again. */
+  afterClose(signal?: AbortSignal): Promise<void> {
+    return sleep(this.#nextBackoffMs(), signal);
+  }
+
+  /** Notes that a stream has worked for this long. The pauses keep growing if each one is closed at once. */
+  recovered(lastedMs: number): void {
+    this.#deadline = undefined;
+    if (lastedMs >= this.#backoffMs) this.#backoffMs = BACKOFF_MS_MIN;
+  }
+
+  #nextBackoffMs(): number {
+    // The jitter keeps the clients of a restarting host from returning all at once.
+    const delayMs = this.#backoffMs * (0.5 + Math.random() / 2);
+    this.#backoffMs = Math.min(2 * this.#backoffMs, BACKOFF_MS_MAX);
+    return delayMs;
+  }
+}
+
+/**
+ * Returns the failure of a request that got no answer. It leaves out the query, which may contain a token.
+ *
+ * @internal
+ */
+export function unanswered(method: string | undefined, url: URL, cause?: unknown): Failure {
+  const error = new UnreachableError(`Forebay at ${url.origin} did not answer ${method} ${url.pathname}`, { cause });
+  return { error, retryAfterMs: 0 };
+}
+
+function abortAfter(controller: AbortController, timeoutMs: number): ReturnType<typeof setTimeout> {
+  const timeOut = () => controller.abort(new DOMException(`no response within ${timeoutMs} ms`, "TimeoutError"));
+  return setTimeout(timeOut, Math.min(timeoutMs, TIMER_MS_MAX));
 }
 
 /**
@@ -170,7 +278,10 @@ function fillPath(template: string, values: Record<string, unknown>): string {
 
 function interpret(response: Response, text: string): Attempt {
   const body = parseJson(text);
-  if (response.ok && body !== undefined) return { reply: body };
+  return response.ok && body !== undefined ? { reply: body } : toFailure(response, text);
+}
+
+function toFailure(response: Response, text: string): Failure {
   const error = toApiError(response, text);
   return { error, retryAfterMs: error.retryAfterMs };
 }

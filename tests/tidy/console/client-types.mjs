@@ -20,6 +20,8 @@ const OPERATIONS = [
   "remove_connection",
   "start_run",
   "show_run",
+  "follow_run",
+  "create_run_token",
   "list_runs",
   "cancel_run",
   "resolve_run",

@@ -3,7 +3,7 @@ import { test } from "node:test";
 
 import { Forebay } from "forebay-sdk/client";
 
-import { collect, error, scripted } from "./server.js";
+import { collect, error, feed, scripted } from "./server.js";
 
 function run(status, fields = {}) {
   return { id: "run_1", status, error: null, waiting: null, progress: null, ...fields };
@@ -81,13 +81,17 @@ test("a run is not found for another tenant, and stays as it is", async (t) => {
     (runs, options) => runs.get("run_1", options),
     (runs, options) => runs.wait("run_1", options),
     (runs, options) => collect(runs.watch("run_1", options)),
+    async (runs, options) => (await collect(runs.follow("run_1", options))).map(({ run }) => run),
+    (runs, options) => runs.createToken("run_1", options),
     (runs, options) => runs.cancel("run_1", options),
     (runs, options) => runs.resolve("run_1", { step: 0, attempt: 1 }, { as: "retry" }, options),
   ];
   const own = run("succeeded", { tenant: "acme" });
   const hidden = [run("succeeded", { tenant: "other" }), error(404, "not_found"), error(403, "forbidden")];
+  const reply = (response) =>
+    response.req.url.endsWith("/events") ? feed([["run", own]])(response) : response.end(JSON.stringify(own));
   for (const call of calls) {
-    const { forebay, requests } = await scripted(t, [...hidden, own, own]);
+    const { forebay, requests } = await scripted(t, [...hidden, own, reply]);
     for (const _ of hidden) {
       await assert.rejects(call(forebay.runs, { tenant: "acme" }), { code: "not_found", message: /has no such run/ });
     }
@@ -193,15 +197,18 @@ test("watch yields each change once, through an outage, and ends with the run", 
     run("failed", { error: { class: "rejected" } }),
   ];
   const successor = { ...changes[1], execution_id: "run_2" };
-  const replies = [changes[0], changes[0], changes[1], successor, error(503, "not_serving"), ...changes.slice(2)];
+  const states = (...runs) => feed([["emit", { name: "n" }], ...runs.map((run) => ["run", run])]);
+  const replies = [states(...changes.slice(0, 2), successor), error(503, "not_serving"), states(...changes.slice(1))];
   const { forebay, lines } = await scripted(t, replies);
   assert.deepEqual(await collect(forebay.runs.watch("run_1", { intervalMs: 5 })), changes);
-  const waits = lines().map((line) => line.split("wait_ms=")[1]);
-  assert.deepEqual(waits, ["1", ...Array(7).fill("5")]);
+  assert.deepEqual(
+    lines(),
+    ["", "?cursor=4", "?cursor=4"].map((query) => `GET /api/v1/runs/run_1/events${query}`),
+  );
 });
 
 test("an abort ends a watch", async (t) => {
   const controller = new AbortController();
-  const { forebay } = await scripted(t, [run("running"), () => controller.abort()]);
+  const { forebay } = await scripted(t, [feed([["run", run("running")]]), () => controller.abort()]);
   await assert.rejects(collect(forebay.runs.watch("run_1", { signal: controller.signal })), { name: "AbortError" });
 });

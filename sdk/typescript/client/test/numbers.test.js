@@ -31,13 +31,12 @@ test("a large integer keeps its digits in both directions", async () => {
 });
 
 test("a change in the last digit of a run's progress is seen", async () => {
-  let count = 0;
-  const fetch = async () => {
-    const status = ++count < 3 ? "running" : "succeeded";
-    return new Response(`{"id":"run_1","status":"${status}","progress":1000000000000000000${count}}`);
-  };
+  const event = (status, index) =>
+    `event: run\ndata: {"id":"run_1","status":"${status}","progress":1000000000000000000${index + 1}}\n\n`;
+  const headers = { "content-type": "text/event-stream" };
+  const fetch = async () => new Response(["running", "running", "succeeded"].map(event).join(""), { headers });
   const { runs } = new Forebay({ url: "http://127.0.0.1:1", fetch });
   const seen = [];
-  for await (const { progress } of runs.watch("run_1", { intervalMs: 1 })) seen.push(progress);
+  for await (const { progress } of runs.watch("run_1")) seen.push(progress);
   assert.deepEqual(seen, [10000000000000000001n, 10000000000000000002n, 10000000000000000003n]);
 });

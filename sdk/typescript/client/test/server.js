@@ -36,3 +36,12 @@ export async function collect(items) {
   for await (const item of items) all.push(item);
   return all;
 }
+
+/** A feed with these `[event, data]` pairs, whose IDs count from `first`. `finish` gets the open response. */
+export function feed(events, { first = 1, finish = (response) => response.end() } = {}) {
+  const frame = ([event, data], index) => `event: ${event}\nid: ${first + index}\ndata: ${JSON.stringify(data)}\n\n`;
+  return (response) => {
+    response.writeHead(200, { "content-type": "text/event-stream" });
+    response.write(`: ping\n\n${events.map(frame).join("")}`, () => finish(response));
+  };
+}
