@@ -3,6 +3,7 @@
 mod actions;
 mod dead_ends;
 mod forms;
+mod live;
 mod rights;
 mod statuses;
 mod targets;

@@ -41,6 +41,12 @@ declare global {
     signal?: AbortSignal,
   ) => Promise<Reply<"GET", Path>>;
 
+  type Listen = <Path extends PathFor<"GET">>(
+    path: Path,
+    parameters: Params<"GET", Path>,
+    signal: AbortSignal,
+  ) => AsyncGenerator<{ event: string; id?: string; data: any }>;
+
   type Post = <Path extends PathFor<"POST">>(
     path: Path,
     parameters: Params<"POST", Path>,
@@ -55,7 +61,14 @@ declare global {
   ) => Promise<Reply<Method, Path>>;
 
   /** What a view receives. Its `get` is aborted when the user navigates away. */
-  type View = { id: string; path: string; query: URLSearchParams; get: Get; ready: Promise<Schema<"Readiness">> };
+  type View = {
+    id: string;
+    path: string;
+    query: URLSearchParams;
+    get: Get;
+    ready: Promise<Schema<"Readiness">>;
+    refresher: { soon(): void; isPaused: boolean };
+  };
 
   /** An object of named options that the API knows nothing about. */
   type Options = Record<string, any>;

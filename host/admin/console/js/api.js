@@ -46,6 +46,28 @@ export function send(method, path, parameters, body) {
   return request(method, expand(path, parameters), body, undefined, LONG_TIMEOUT_MS);
 }
 
+/**
+ * Yields the server-sent events of a GET request. `EventSource` cannot send the token, and hides the code of an error.
+ * @type {Listen}
+ */
+export async function* listen(path, parameters, signal) {
+  const response = await open("GET", expand(path, parameters), undefined, signal);
+  if (!response.ok) throw toError(response, await readJson(response, signal));
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let part; (part = await reader?.read()) && !part.done; ) {
+    // The host writes each field as one line.
+    const frames = (rest + part.value).split("\n\n");
+    rest = frames.pop() ?? "";
+    for (const frame of frames) {
+      const fields = frame.split("\n").map((line) => /^(\w*):? ?(.*)$/s.exec(line)?.slice(1) ?? []);
+      const { event, id, data } = Object.fromEntries(fields);
+      signal.throwIfAborted();
+      if (data) yield { event, id, data: parseResponse(data) };
+    }
+  }
+}
+
 /** Fetches `/readyz`. A 503 with a readiness body is returned as a result, not thrown. */
 export function readiness(signal) {
   return request("GET", "/readyz", undefined, signal, TIMEOUT_MS, (json) => typeof json.ready === "boolean");
@@ -66,12 +88,19 @@ export function withQuery(path, parameters) {
 }
 
 async function request(method, path, body, signal, timeout, isResult = (_) => false) {
-  const timeoutSignal = AbortSignal.timeout(timeout);
+  const response = await open(method, path, body, signal, [AbortSignal.timeout(timeout)]);
+  const json = await readJson(response, signal);
+  if (response.ok || (json && isResult(json))) return json;
+  throw toError(response, json);
+}
+
+/** @param {AbortSignal[]} [timeouts] */
+async function open(method, path, body, signal, timeouts = []) {
   const response = await fetch(new URL(`.${path}`, ROOT), {
     method,
     headers: headers(body),
     body: body === undefined ? undefined : JSON.stringify(body),
-    signal: signal ? AbortSignal.any([signal, timeoutSignal]) : timeoutSignal,
+    signal: AbortSignal.any(signal ? [signal, ...timeouts] : timeouts),
     cache: "no-store",
     // The host uses no cookies, but a single sign-on proxy in front of it may.
     credentials: "same-origin",
@@ -85,14 +114,16 @@ async function request(method, path, body, signal, timeout, isResult = (_) => fa
     );
   });
   syncClock(response.headers.get("date"));
-  const json = await readJson(response, signal);
-  if (response.ok || (json && isResult(json))) return json;
+  return response;
+}
+
+function toError(response, json) {
   /** @type {Schema<"ErrorDetail">} */
   const detail = json?.error;
   // While the host throttles wrong tokens, it reports them with 429.
   const status = detail?.code === "too_many_failures" ? 401 : response.status;
   if (status === 401) clearToken();
-  throw new ApiError(
+  return new ApiError(
     status,
     detail?.code ?? "unknown",
     detail?.message ?? `Request failed with status ${response.status}.`,

@@ -11,6 +11,7 @@ import { get, readiness } from "./api.js";
 import { button, emptyState, heading } from "./components.js";
 import { onActionComplete } from "./dialog.js";
 import { h, morph } from "./dom.js";
+import { closeFeed } from "./feed.js";
 import { Layout, brand, sectionTabs } from "./layout.js";
 import { clearSelection, hasSelection } from "./lists.js";
 import { canOpen, homePath } from "./navigation.js";
@@ -59,7 +60,8 @@ function start(caller) {
       const route = currentRoute();
       const hash = location.hash;
       const readinessRequest = readiness(signal);
-      const [view, ready] = await Promise.all([render(route, signal, readinessRequest), readinessRequest]);
+      const rendering = render(route, signal, readinessRequest, refresher);
+      const [view, ready] = await Promise.all([rendering, readinessRequest]);
       layout.main.removeAttribute("aria-busy");
       if (hash !== renderedHash) navigate(view, hash);
       else if (!hasSelection()) morph(layout.main, h("main", { id: "main", tabindex: "-1" }, view));
@@ -77,18 +79,23 @@ function start(caller) {
   onActionComplete(refresh);
   window.addEventListener("hashchange", () => {
     layout.main.setAttribute("aria-busy", "true");
+    closeFeed();
     refresher.now();
   });
+  // A browser has only six connections to a host, for all of its tabs.
+  document.addEventListener("visibilitychange", () => document.hidden && closeFeed());
   layout.main.append(emptyState("Loading…"));
   refresher.now();
 }
 
 /** Fetches the data for a route and renders its view. */
-async function render(route, signal, ready) {
+async function render(route, signal, ready, refresher) {
   if (!route) return [heading("Page not found"), emptyState("Choose a page from the navigation.")];
   if (!canOpen(route.path)) return [heading("No access"), emptyState("This token may not view this page.")];
   const { view, id, path, query } = route;
-  const content = await view({ id, path, query, ready, get: (path, parameters) => get(path, parameters, signal) });
+  /** @type {Get} */
+  const getUntilAborted = (path, parameters) => get(path, parameters, signal);
+  const content = await view({ id, path, query, ready, refresher, get: getUntilAborted });
   return [sectionTabs(path), content];
 }
 
@@ -112,6 +119,7 @@ function replaceView(main, view) {
 
 /** Shows the sign-in form. `errorMessage` explains why the previous attempt failed. */
 function showSignIn(errorMessage) {
+  closeFeed();
   document.querySelector("dialog")?.remove();
   const input = h("input", {
     type: "password",

@@ -5,6 +5,8 @@ import { ApiError } from "./api.js";
 
 /** Minimum delay between the end of one refresh and the start of the next. */
 const INTERVAL_MS = 4_000;
+/** The delay of a refresh for a change that the host has announced. It covers the changes that follow meanwhile. */
+const SOON_MS = 300;
 /** Upper bound of the exponential backoff after errors. */
 const BACKOFF_MAX_MS = 30_000;
 
@@ -18,6 +20,9 @@ export class Refresher {
   #timer;
   #failures = 0;
   #isPaused = false;
+  #isRunning = false;
+  /** Whether a change has been announced since the last refresh began. */
+  #isStale = false;
 
   /** `refresh(signal)` updates the page. `onError(error, delayMs)` receives a failure and the delay until the retry. */
   constructor(refresh, onError) {
@@ -46,17 +51,29 @@ export class Refresher {
     this.#controller = null;
   }
 
+  /** Brings the next refresh forward, without aborting one in progress. */
+  soon() {
+    if (this.#isStale) return;
+    this.#isStale = true;
+    if (this.#isRunning || this.#isPaused || document.hidden) return;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.now(), SOON_MS);
+  }
+
   /** Refreshes immediately, aborting any refresh in progress. */
   async now() {
     this.stop();
     const controller = (this.#controller = new AbortController());
     const startedAt = performance.now();
+    this.#isRunning = true;
+    this.#isStale = false;
     let delayMs;
     try {
       await this.#refresh(controller.signal);
       this.#failures = 0;
       // Expensive views, such as searches with few matches, are refreshed less often.
-      delayMs = Math.min(Math.max(INTERVAL_MS, 5 * (performance.now() - startedAt)), BACKOFF_MAX_MS);
+      const intervalMs = this.#isStale ? SOON_MS : INTERVAL_MS;
+      delayMs = Math.min(Math.max(intervalMs, 5 * (performance.now() - startedAt)), BACKOFF_MAX_MS);
     } catch (error) {
       if (controller.signal.aborted) return;
       this.#failures += 1;
@@ -65,7 +82,9 @@ export class Refresher {
       this.#onError(error, delayMs);
       if (error.status === 401) return;
     }
-    if (controller.signal.aborted || this.#isPaused || document.hidden) return;
+    if (controller.signal.aborted) return;
+    this.#isRunning = false;
+    if (this.#isPaused || document.hidden) return;
     this.#timer = setTimeout(() => this.now(), delayMs);
   }
 }

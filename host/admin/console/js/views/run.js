@@ -1,4 +1,5 @@
-// The page of a run: its status, why it waits, its progress and its outcome, and then one of its executions.
+// The page of a run: its status, why it waits, its progress and its outcome, what its flow streams and emits,
+// and then one of its executions.
 //
 // A run gets a further *execution* when its flow continues afresh, or an operator replays it. It has the ID of its
 // first execution, and `execution_id` is that of its latest. The API also finds a run by the ID of any of them.
@@ -27,6 +28,7 @@ import { elapsed, relative } from "../format.js";
 import { can, rightsTo } from "../session.js";
 import { ENDED_STATUSES } from "../states.js";
 import { executionActions, executionSections, fetchExecution } from "./execution.js";
+import { livePanels } from "./live.js";
 import { progressEntries } from "./runs.js";
 import { CALLBACK, describeWait } from "./waiting.js";
 
@@ -34,6 +36,7 @@ import { CALLBACK, describeWait } from "./waiting.js";
 export async function run(view) {
   const { id, query, get } = view;
   const item = await get("/api/v1/runs/{id}", { id });
+  const following = livePanels(view, item);
   // A link from a message or an event names the execution that it belongs to.
   const executionId = query.get("execution") ?? (id === item.id ? item.execution_id : id);
   const execution = can("show_execution") ? await fetchExecution(view, executionId) : null;
@@ -41,6 +44,7 @@ export async function run(view) {
   const may = await rightsTo(get, { run: item.execution_id });
   const canCancel = !ENDED_STATUSES.includes(item.status) && may("cancel_run");
   const outcome = [errorSection(item), resultSection(item), progressSection(item)].filter(Boolean);
+  const [live, details] = await Promise.all([following, execution && executionSections(view, item, execution)]);
   return [
     heading(`Run ${item.flow}`, {
       state: badge(item.status),
@@ -52,7 +56,8 @@ export async function run(view) {
     item.status === "cancelling" &&
       notice("warn", "The run has been cancelled. It ends once its flow has compensated."),
     outcome.length > 0 && h("div", { class: "columns data", "data-key": "outcome" }, outcome),
-    execution && (await executionSections(view, item, execution)),
+    live(),
+    details,
   ];
 }
 
