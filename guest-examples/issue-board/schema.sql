@@ -20,25 +20,17 @@ CREATE TABLE notice (
     created_at timestamptz NOT NULL
 );
 
--- Only the pack writes to the tables below.
-CREATE TABLE connection (
-    tenant text NOT NULL REFERENCES account (tenant) ON DELETE CASCADE,
-    id     text NOT NULL,
-    PRIMARY KEY (tenant, id)
-);
-
--- The reference keeps a sync that is under way from saving rows after a disconnect.
+-- Only the pack writes to this table.
 CREATE TABLE issue (
-    tenant     text NOT NULL,
+    tenant     text NOT NULL REFERENCES account (tenant) ON DELETE CASCADE,
     connection text NOT NULL,
     id         bigint NOT NULL,
     repository text NOT NULL,
     number     integer NOT NULL,
     title      text NOT NULL,
     state      text NOT NULL,
-    PRIMARY KEY (tenant, connection, id),
-    FOREIGN KEY (tenant, connection) REFERENCES connection ON DELETE CASCADE
+    PRIMARY KEY (tenant, connection, id)
 );
 
-GRANT SELECT, INSERT, UPDATE, DELETE ON connection, issue TO forebay;
+GRANT SELECT, INSERT, UPDATE, DELETE ON issue TO forebay;
 CREATE SCHEMA forebay_receipts AUTHORIZATION forebay;

@@ -1,4 +1,6 @@
 // The web application. It keeps no copy of connections or runs, and asks Forebay whenever it shows them.
+import { readFileSync } from "node:fs";
+
 import express from "express";
 import { ApiError, Forebay, VerificationError, hasEnded } from "forebay-sdk/client";
 
@@ -6,7 +8,7 @@ import * as accounts from "./accounts.js";
 import * as views from "./views.js";
 
 const { db } = accounts;
-const { ORIGIN, PORT } = process.env;
+const { FOREBAY_PUBLIC_URL, ORIGIN, PORT } = process.env;
 const pack = "issue-board";
 
 const forebay = new Forebay({
@@ -28,24 +30,18 @@ app.post("/notifications", express.raw({ type: "*/*" }), async (request, respons
 
 // A notification can come twice, or after a later one. So use its ID, and ask what holds now.
 async function handle(account, { id, type, timestamp, data }) {
-  const { tenant } = account;
   const tell = (text) =>
     db.query("INSERT INTO notice VALUES ($1, $2, $3, $4) ON CONFLICT (id) DO NOTHING", [
       id, account.id, text, timestamp,
     ]);
 
   // Any run can fail or get stuck. If a job's child fails, so does the job, and one notice is enough.
-  const title = views.TITLES[data.flow] ?? "A background job";
-  const isJob = data.run_id === data.root_run_id;
-  if (type === "forebay.run.failed" && isJob && data.cause !== "account_changed") await tell(`${title} has failed.`);
-  if (type === "forebay.run.stuck") await tell(`${title} is delayed.`);
-
-  const connection = await forebay.connections.get(tenant, "gitea");
-  if (type === "forebay.connection.rejected" && connection?.status === "rejected") {
-    await tell("Gitea has rejected your token. Please replace it.");
-  }
-  if (type === "forebay.connection.ready" && connection?.status === "ready") {
-    await forebay.runs.start(tenant, { pack, flow: "sync", connection: connection.id, idempotency_key: id });
+  const title = views.TITLES[data.flow];
+  if (type === "forebay.run.failed" && title && data.cause !== "account_changed") await tell(`${title} has failed.`);
+  if (type === "forebay.run.stuck") await tell(`${title ?? "A background job"} is delayed.`);
+  if (type === "forebay.connection.rejected") {
+    const connection = await forebay.connections.get(account.tenant, "gitea");
+    if (connection?.status === "rejected") await tell("Gitea has rejected your token. Please replace it.");
   }
 }
 
@@ -53,10 +49,15 @@ async function handle(account, { id, type, timestamp, data }) {
 
 app.use(express.static(`${import.meta.dirname}/public`), express.urlencoded());
 
+// The client is one module, so the page needs no bundler.
+const client = readFileSync(new URL(import.meta.resolve("forebay-sdk/client")));
+app.get("/forebay.js", (_request, response) => response.type("js").send(client));
+
 app.use(async (request, response, next) => {
   // Browsers name the page that has sent a form, so another site cannot forge one.
   if (request.method === "POST" && request.get("origin") !== ORIGIN) return response.sendStatus(403);
-  response.set("content-security-policy", "default-src 'self'; frame-ancestors 'none'");
+  const policy = `default-src 'self'; connect-src 'self' ${FOREBAY_PUBLIC_URL}; frame-ancestors 'none'`;
+  response.set("content-security-policy", policy);
   response.set("cache-control", "no-store");
   request.account = await accounts.findBySession(request);
   next();
@@ -87,7 +88,7 @@ async function signIn(response, account) {
   response.redirect(303, "/");
 }
 
-// What a user can do. The tenant always comes from the session, and no request names a run.
+// What a user can do. The tenant always comes from the session.
 
 app.use(({ account }, response, next) => (account ? next() : response.redirect(303, "/")));
 
@@ -143,11 +144,18 @@ app.post("/delete", async ({ account }, response) => {
   response.redirect(303, "/");
 });
 
-// An open board polls this. It so sees what causes no notification, such as a scheduled sync, and outlasts an outage.
+// The page reads a run's feed from Forebay itself. With `tenant`, another user's run is not found.
+app.post("/runs/:id/feed", async ({ account: { tenant }, params }, response) => {
+  const { url } = await forebay.runs.createToken(params.id, { tenant });
+  response.json({ url });
+});
+
 app.get("/parts", async ({ account: { id, tenant } }, response) => {
   const connection = await forebay.connections.get(tenant, "gitea");
-  const filter = { pack, connection: connection?.id, limit: 5 };
-  const runs = connection?.id ? await Array.fromAsync(forebay.runs.list(tenant, filter)) : [];
+  const filter = { pack, connection: connection?.id, limit: 20 };
+  const latest = connection?.id ? await Array.fromAsync(forebay.runs.list(tenant, filter)) : [];
+  const runs = latest.filter((run) => run.flow in views.TITLES).slice(0, 5);
+  const unfinished = runs.filter((run) => !hasEnded(run)).map((run) => run.id);
 
   const select = async (sql, ...values) => (await db.query(sql, values)).rows;
   const notices = await select("SELECT * FROM notice WHERE account_id = $1 ORDER BY created_at DESC LIMIT 5", id);
@@ -156,11 +164,12 @@ app.get("/parts", async ({ account: { id, tenant } }, response) => {
   const issues = await own("*", "ORDER BY id DESC LIMIT 10");
   const counts = "count(*)::int AS total, count(*) FILTER (WHERE state = 'open')::int AS open";
   const repositories = await own(`repository, ${counts}`, "GROUP BY 1 ORDER BY 1");
-  response.json(views.parts({ connection, runs, notices, issues, repositories }));
+  response.json({ parts: views.parts({ connection, runs, notices, issues, repositories }), unfinished });
 });
 
 app.use((error, _request, response, _next) => {
   if (error instanceof VerificationError) return response.sendStatus(401);
+  if (error instanceof ApiError && error.code === "not_found") return response.sendStatus(404);
   console.error(error);
   response.status(500).send(views.failure());
 });

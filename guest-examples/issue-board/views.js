@@ -11,14 +11,14 @@ function escape(value) {
 
 const html = (strings, ...values) => new Html(String.raw({ raw: strings }, ...values.map(escape)));
 
-/** What users call the flows. */
-export const TITLES = { sync: "Syncing issues", close: "Closing issues" };
+/** What users call the flows that they see. */
+export const TITLES = { import: "Importing issues", sync: "Syncing issues", close: "Closing issues" };
 
 /** What users read after a failure. The run's `error.message` is written for developers. */
-const ADVICE = {
-  sync: "Replace your token if it lacks write:issue. Otherwise, we will try again within an hour.",
-  close: "Replace your token if it lacks write:issue. Then try again.",
-};
+function advice(flow) {
+  const next = flow === "close" ? "Then try again." : "Otherwise, we will try again within an hour.";
+  return `Replace your token if it lacks write:issue. ${next}`;
+}
 
 const REFUSALS = {
   key_rejected: "Gitea has refused that token. Check that it is complete, and has read:user and write:issue.",
@@ -108,8 +108,8 @@ const showTime = (time) => html`<small>${new Date(time).toISOString().slice(11, 
 
 function showConnection(connection) {
   const status = connection?.status;
-  if (status === "connecting") return html`<p>Connecting…</p>`;
-  if (status === "disconnecting") return html`<p>Disconnecting…</p>`;
+  if (status === "connecting") return html`<p aria-busy="true">Connecting…</p>`;
+  if (status === "disconnecting") return html`<p aria-busy="true">Disconnecting…</p>`;
   return html`
     ${status === "ready" && html`<p class="ready">Connected as ${connection.label}.</p>`}
     ${status === "rejected" && html`<p class="rejected">Your token no longer works. Your jobs wait for a new one.</p>`}
@@ -132,7 +132,7 @@ function showRun({ flow, status, progress, waiting, result, created_at, finished
       <small>${done} of ${total}</small><progress value="${done}" max="${total}"></progress>`}
     ${finished_at && html`<span class="${outcome}">${outcome}</span>`}
     ${result && html`<small class="detail">${flow === "close" ? showClosed(result) : showSynced(result)}</small>`}
-    ${status === "failed" && html`<small class="detail">${ADVICE[flow]}</small>`}`;
+    ${status === "failed" && html`<small class="detail">${advice(flow)}</small>`}`;
 }
 
 const showSynced = ({ saved }) => `${saved} synced.`;

@@ -1,5 +1,5 @@
 // A temporary PostgreSQL with the application's database.
-import { chownSync, existsSync, mkdirSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { chownSync, existsSync, mkdirSync, readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 
 import pg from "pg";
@@ -9,8 +9,8 @@ import { directory, run, serve } from "./services.js";
 /** Debian keeps the server's programs off the PATH. */
 const DEBIAN = "/usr/lib/postgresql";
 
-/** Starts the server, and returns the application's URL. Both logins, `board` and `forebay`, have `password`. */
-export async function startPostgres(port, password) {
+/** Starts the server, executes `schema` in a new database, and returns the URL of that. */
+export async function startPostgres(port, password, schema = "") {
   const versions = existsSync(DEBIAN) ? readdirSync(DEBIAN) : [];
   const bin = versions.map((version) => join(DEBIAN, version, "bin")).findLast((path) => existsSync(`${path}/initdb`));
   const program = (name) => join(bin ?? "", name);
@@ -32,8 +32,7 @@ export async function startPostgres(port, password) {
   const check = () => execute(url("postgres"), "SELECT 1");
   await serve("postgres", program("postgres"), args, { ...options, check, signal: "SIGINT" });
   await execute(url("postgres"), "CREATE DATABASE board");
-  await execute(url("board"), `CREATE ROLE forebay LOGIN PASSWORD '${password}'`);
-  await execute(url("board"), readFileSync("schema.sql", "utf8"));
+  await execute(url("board"), schema);
   return url("board");
 }
 

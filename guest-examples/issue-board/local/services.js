@@ -10,9 +10,14 @@ import { promisify } from "node:util";
 
 const READY_MS_MAX = 120_000;
 
-export const directory = mkdtempSync(join(tmpdir(), "issue-board-"));
+export const directory = mkdtempSync(join(tmpdir(), "forebay-example-"));
 // PostgreSQL may run as another user.
 chmodSync(directory, 0o711);
+
+/** Your own variables could point to another host or database. */
+export const inherited = Object.fromEntries(
+  Object.entries(process.env).filter(([name]) => !/^FOREBAY_(?!GUEST_)/.test(name)),
+);
 
 const children = [];
 let isStopping = false;
@@ -33,19 +38,20 @@ export async function run(program, args, options) {
   return (await result).stdout.trim();
 }
 
-/** Starts a server, and waits until `check` no longer throws. If the server exits, everything stops. */
+/** Starts a server, and returns it once `check` no longer throws. If it exits without a `kill`, everything stops. */
 export async function serve(name, program, args, { check, signal = "SIGTERM", ...options }) {
   const log = join(directory, `${name}.log`);
   const file = openSync(log, "w");
   // In a process group of its own, it does not see Ctrl-C, and `stop` can keep the order.
   const child = spawn(program, args, { stdio: ["ignore", file, file], detached: true, ...options });
   children.push({ child, signal });
-  child.on("error", stop).on("exit", () => isStopping || stop(`${name} has exited:\n${readFileSync(log)}`));
+  child.on("error", stop).on("exit", () => child.killed || stop(`${name} has exited:\n${readFileSync(log)}`));
   const deadline = Date.now() + READY_MS_MAX;
   while (!(await check().then(() => true, () => false))) {
     if (Date.now() > deadline) throw new Error(`${name} has not started:\n${readFileSync(log)}`);
     await setTimeout(100);
   }
+  return child;
 }
 
 /** Returns a `check` that passes once `url` answers with a success. */

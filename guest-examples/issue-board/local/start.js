@@ -5,7 +5,7 @@ import { join } from "node:path";
 
 import { startGitea } from "./gitea.js";
 import { startPostgres } from "./postgres.js";
-import { answers, directory, findPorts, run, serve, stop } from "./services.js";
+import { answers, directory, findPorts, inherited, run, serve, stop } from "./services.js";
 
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => stop());
 await start().catch(stop);
@@ -18,7 +18,11 @@ async function start() {
   const notificationSecret = process.env.NOTIFICATION_SECRET ?? `whsec_${randomBytes(24).toString("base64")}`;
 
   console.log("Starting PostgreSQL and Gitea");
-  const [databaseUrl, tokens] = await Promise.all([startPostgres(postgres, password), startGitea(gitea, password)]);
+  const schema = `CREATE ROLE forebay LOGIN PASSWORD '${password}'; ${readFileSync("schema.sql", "utf8")}`;
+  const [databaseUrl, tokens] = await Promise.all([
+    startPostgres(postgres, password, schema),
+    startGitea(gitea, password),
+  ]);
 
   console.log("Starting Forebay, and building the pack");
   const data = join(directory, "forebay");
@@ -27,9 +31,7 @@ async function start() {
   const config = join(directory, "forebay.toml");
   const ports = { 3000: app, 3001: gitea, 5432: postgres };
   writeFileSync(config, readFileSync("forebay.toml", "utf8").replace(/(?<=127.0.0.1:)\d+/g, (port) => ports[port]));
-  // Your own variables could point to another host or database.
-  const inherited = Object.entries(process.env).filter(([name]) => !/^FOREBAY_(?!GUEST_)/.test(name));
-  const env = { ...Object.fromEntries(inherited), FOREBAY_ADMIN_TOKEN: adminToken };
+  const env = { ...inherited, FOREBAY_ADMIN_TOKEN: adminToken };
   const listeners = ["--intake", `127.0.0.1:${intake}`, "--admin", `127.0.0.1:${admin}`];
   await serve("forebay", "forebay", ["serve", "--config", config, "--data", data, ...listeners], {
     env,
@@ -46,6 +48,7 @@ async function start() {
       ORIGIN: url(app),
       DATABASE_URL: databaseUrl,
       FOREBAY_ADMIN_URL: url(admin),
+      FOREBAY_PUBLIC_URL: url(intake),
       APPLICATION_TOKEN: output.split("\n").at(-1),
       NOTIFICATION_SECRET: notificationSecret,
     },

@@ -30,3 +30,16 @@ pub(crate) async fn run(command: &mut Command) -> anyhow::Result<String> {
     ensure!(output.status.success(), "{:?}: {}\n{stdout}{stderr}", command.as_std(), output.status);
     Ok(stdout)
 }
+
+/// Runs the story of an example application, given its path in `tests/e2e`.
+///
+/// Stories are in JavaScript, so that they can be run with any `forebay` on the `PATH`.
+pub(crate) async fn run_story(story: &str) -> anyhow::Result<()> {
+    let mut path = vec![paths::binary().with_file_name(""), paths::programs_directory().join("gitea/bin")];
+    path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
+    let mut command = Command::new(needs::program("example", "node")?);
+    command.arg(paths::root().join("tests/e2e").join(story));
+    command.env("PATH", std::env::join_paths(path)?).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
+    println!("{}", run(&mut command).await?);
+    Ok(())
+}

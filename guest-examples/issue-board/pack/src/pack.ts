@@ -33,19 +33,20 @@ const issues = sync({
 // The table is only a copy, so a round may delete any number of rows, as after the deletion of a large repository.
 const ROUND = { confirm_deletions: Number.MAX_SAFE_INTEGER };
 
+const startRound = (ctx: Context) => ctx.continueAs("round", ROUND);
+
 export default connector({
-  // The schedule calls `run`, which hands over to the sync.
-  run: (ctx) => ctx.continueAs("round", ROUND),
+  run: startRound, // The schedule calls this.
   flows: {
+    import: startRound,
     round: issues.round,
+    clear: issues.clear,
     close,
     async connect(ctx) {
-      await ctx.destination("db").execute("add_connection", {});
+      // With the schedule's source key, two rounds never overlap.
+      await ctx.start("import", null, { sourceKey: "sync" });
     },
-    async disconnect(ctx) {
-      await ctx.destination("db").execute("delete_connection", {});
-      await issues.clear(ctx); // Forebay's own copy of the rows
-    },
+    disconnect: (ctx) => ctx.call("clear"),
   },
 });
 
@@ -73,7 +74,7 @@ async function close(ctx: Context) {
     open = blocked;
   }
   ctx.progress({ records: closed, total });
-  // This finds what else has changed. With the schedule's source key, two rounds never overlap.
+  // This finds what else has changed.
   await ctx.call("round", ROUND, { sourceKey: "sync" });
   return { repository, closed, left: open.length, blocked: open.slice(0, 20).map(({ number }) => number) };
 }

@@ -10,7 +10,7 @@ import { createRequire } from "node:module";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 
-import { ENTER, eventually, startBrowser } from "./browser.mjs";
+import { ENTER, eventually, startBrowser } from "../../../support/browser.mjs";
 
 const EXAMPLE = join(import.meta.dirname, "../../../../../guest-examples/issue-board");
 const YEAR = 365 * 86_400;
@@ -35,10 +35,12 @@ const column = async (sql) => (await db.query({ text: sql, rowMode: "array" })).
 const readLog = (name) => readFileSync(join(printed.Logs, `${name}.log`), "utf8");
 let browser;
 let tenant;
+const shows = (selector, pattern) => browser.shows(selector, pattern);
 try {
   await db.connect();
   browser = await startBrowser();
-  for (const chapter of [connect, close, replaceToken, notifications, otherUsers, changeAccount, outage, leave]) {
+  const chapters = [connect, close, replaceToken, notifications, schedule, otherUsers, changeAccount, outage, leave];
+  for (const chapter of chapters) {
     console.log(chapter.name);
     await chapter();
   }
@@ -63,8 +65,7 @@ async function connect() {
 
   await signUp("ada@example.com");
   [tenant] = await column("SELECT tenant FROM account");
-  // The story counts the syncs, and the hourly tick could add one at any time. An operator's pause would also stop
-  // those that the application starts.
+  // The hourly tick could otherwise add a run at any time.
   await syncEvery(YEAR);
   await enterToken("a-wrong-token", "Connect");
   await shows("[role=alert]", /refused that token/);
@@ -80,17 +81,21 @@ async function connect() {
   // This token passes the check, but cannot list issues.
   await enterToken(await createToken("no-issues", ["read:user"]), "Connect");
   await shows("#connection", /Connected as ada/);
-  await shows("#runs", /^Syncing issues \S+ UTC failed Replace your token/);
-  await shows("#notices", /^Syncing issues has failed/);
+  await shows("#runs", /^Importing issues \S+ UTC failed Replace your token/);
+  await shows("#notices", /^Importing issues has failed/);
 
   // An uncommitted row stops the sync in the middle, however fast the machine is.
   await db.query("BEGIN");
   await db.query("INSERT INTO issue VALUES ($1, 'gitea.1', 20, '', 0, '', '')", [tenant]);
   await enterToken(await createToken("read-only", ["read:user", "read:issue"]), "Replace");
-  await shows("#runs", /^Syncing issues \S+ UTC in progress [12]0 of 40 /);
+  await shows("#runs", /^Importing issues \S+ UTC in progress [12]0 of 40 /);
   await browser.screenshot("issue-board-sync");
+  // Without its timer, the page learns of the end only from the run's feed.
+  await browser.run(`const original = setTimeout;
+    window.setTimeout = (callback, ms) => (ms === 10_000 ? (window.isIdle = true) : original(callback, ms));`);
+  await eventually(async () => assert.ok(await browser.run("return window.isIdle")));
   await db.query("ROLLBACK");
-  await shows("#runs", /^Syncing issues \S+ UTC succeeded 40 synced/);
+  await shows("#runs", /^Importing issues \S+ UTC succeeded 40 synced/);
   await shows("#repositories", /^ada\/handbook 10 of 10 open.* 5 of 5 open.* 25 of 25 open Close all$/);
   const authors = (await gitea("GET", "repos/ada/handbook/issues")).map(({ user }) => user.login);
   assert.deepEqual(new Set(authors), new Set(["ada", "bob"]));
@@ -100,7 +105,7 @@ async function connect() {
   await shows("#runs", /^Closing issues \S+ UTC failed Replace your token/);
   await shows("#notices", /^Closing issues has failed/);
   await enterToken(printed["Ada's token"], "Replace");
-  await shows("#runs", /^Syncing issues \S+ UTC succeeded 40 synced/);
+  await shows("#runs", /^Importing issues \S+ UTC succeeded 40 synced/);
 }
 
 async function close() {
@@ -131,29 +136,27 @@ async function replaceToken() {
 
   await enterToken(await createToken("second"), "Replace");
   await shows("#runs", /Closing issues \S+ UTC succeeded 25 closed in ada\/website/);
-  await shows("#runs", /^Syncing issues \S+ UTC succeeded 35 synced/);
+  await shows("#runs", /^Importing issues \S+ UTC succeeded 35 synced/);
   await shows("#repositories", /^ada\/handbook 1 of 10 open Close all ada\/website 0 of 25 open/);
 }
 
 async function notifications() {
-  const countSyncs = async () => (await (await admin(`runs?tenant=${tenant}&flow=sync`)).json()).items.length;
-  const syncs = await countSyncs();
   const notices = await column("SELECT id FROM notice ORDER BY created_at");
   const failed = { type: "forebay.run.failed", data: { tenant, flow: "close" } };
   assert.equal(await notify("forged", failed, randomBytes(24)), 401);
   assert.equal(await notify(notices[0], failed), 204);
   assert.equal(await notify("late", { type: "forebay.connection.rejected", data: { tenant, app: "gitea" } }), 204);
   assert.deepEqual(await column("SELECT id FROM notice ORDER BY created_at"), notices);
-  await gitea("POST", "repos/ada/website/issues", { title: "<img src=x> & co" });
-  const ready = { type: "forebay.connection.ready", data: { tenant, app: "gitea" } };
-  assert.deepEqual([await notify("twice", ready), await notify("twice", ready)], [204, 204]);
-  await shows("#runs", /^Syncing issues \S+ UTC succeeded 36 synced/);
-  assert.equal(await countSyncs(), syncs + 1);
-  await shows("#issues", /^<img src=x> & co/);
+}
 
-  // A scheduled sync causes no notification. This one has to delete most of the rows.
-  await gitea("DELETE", "repos/ada/website");
+/** A scheduled sync causes no notification. */
+async function schedule() {
+  await gitea("POST", "repos/ada/website/issues", { title: "<img src=x> & co" });
   await syncEvery(3);
+  await shows("#runs", /Syncing issues \S+ UTC succeeded 36 synced/);
+  await shows("#issues", /^<img src=x> & co/);
+  // This one has to delete most of the rows.
+  await gitea("DELETE", "repos/ada/website");
   await shows("#repositories", /^ada\/handbook 1 of 10 open Close all$/);
   await syncEvery(YEAR);
   await equalsGitea("ada");
@@ -169,6 +172,8 @@ async function otherUsers() {
   };
   assert.equal(await post("/delete", "http://127.0.0.1:1"), 403);
   assert.equal(await post("/close", origin, { repository: "bob/game" }), 404);
+  const [{ id: run }] = (await (await admin(`runs?tenant=${tenant}&flow=close`)).json()).items;
+  assert.equal(await post(`/runs/${run}/feed`, origin), 200);
   // The page notices that another tab has signed out.
   await post("/sign-out", origin);
   await shows("main", /Sign up/);
@@ -176,6 +181,7 @@ async function otherUsers() {
 
   await signUp("eve@example.com");
   for (const id of ["runs", "notices", "repositories", "issues"]) await shows(`#${id}`, /^Nothing yet.$/);
+  assert.equal(await browser.run(`return (await fetch("/runs/${run}/feed", { method: "POST" })).status`), 404);
   await enterToken(await createToken("third"), "Connect");
   await shows("[role=alert]", /connected to another board. Disconnect it there/);
   for (let attempt = 2; attempt <= 9; attempt++) {
@@ -199,7 +205,7 @@ async function changeAccount() {
   await enterToken(printed["Bob's token"], "Replace");
   await shows("[role=alert]", /another Gitea account.* disconnect first/);
   await shows("#connection", /Connected as ada/);
-  await fitsPhone("issue-board-phone");
+  await browser.fitsPhone("issue-board-phone");
 
   // A job that waits for a token must not outlive the disconnect.
   await gitea("DELETE", "users/ada/tokens/second");
@@ -211,14 +217,26 @@ async function changeAccount() {
   await shows("#connection", /^Create a token .* Connect$/);
   for (const id of ["runs", "repositories", "issues"]) await shows(`#${id}`, /^Nothing yet.$/);
   assert.deepEqual(await column("SELECT id FROM issue"), []);
-  // A sync that was under way cannot bring a row back.
-  await assert.rejects(db.query("INSERT INTO issue VALUES ($1, 'gitea.1', 1, '', 0, '', '')", [tenant]), /foreign key/);
   const [job] = (await (await admin(`runs?tenant=${tenant}&flow=close`)).json()).items;
   assert.equal(job.status, "cancelled");
 
+  // A sync whose statement is on its way during a disconnect leaves no row behind.
+  await db.query("BEGIN");
+  await db.query("LOCK issue IN SHARE MODE");
+  await enterToken(printed["Bob's token"], "Connect");
+  await eventually(async () => assert.notDeepEqual(await column("SELECT pid FROM pg_locks WHERE NOT granted"), []));
+  await browser.click("Disconnect…");
+  await confirm("Disconnect Gitea");
+  await shows("#connection", /^Disconnecting|^Create a token .* Connect$/);
+  await db.query("ROLLBACK");
+  await shows("#connection", /^Create a token .* Connect$/);
+  const imports = async () => (await (await admin(`runs?tenant=${tenant}&flow=import`)).json()).items;
+  await eventually(async () => assert.ok((await imports()).every((run) => run.finished_at)));
+  assert.deepEqual(await column("SELECT id FROM issue"), []);
+
   await enterToken(printed["Bob's token"], "Connect");
   await shows("#connection", /Connected as bob/);
-  await shows("#runs", /^Syncing issues \S+ UTC succeeded 5 synced.$/);
+  await shows("#runs", /^Importing issues \S+ UTC succeeded 5 synced/);
   await shows("#repositories", /^bob\/game 5 of 5 open Close all$/);
   await equalsGitea("bob");
 }
@@ -232,7 +250,7 @@ async function outage() {
     await db.query(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
       WHERE datname = 'board' AND pid <> pg_backend_pid()`);
     await shows("body", /out of date/);
-    await fitsPhone("issue-board-outage");
+    await browser.fitsPhone("issue-board-outage");
     // The page must keep trying after several failures.
     await eventually(() => assert.ok(readLog("application").split("not currently accepting").length > 3));
     await db.query("UPDATE issue SET title = 'Changed meanwhile'");
@@ -250,18 +268,18 @@ async function leave() {
   await shows("main", /This deletes your account/);
   // Nor is a tap on the button itself enough.
   await browser.click("Delete everything");
-  await fitsPhone("issue-board-delete");
+  await browser.fitsPhone("issue-board-delete");
   await browser.click("Cancel");
   await shows("#connection", /Connected as bob/);
 
   await browser.click("Delete account…");
   await confirm("Delete everything");
   await shows("main", /Sign up/);
-  await fitsPhone("issue-board-welcome");
+  await browser.fitsPhone("issue-board-welcome");
   assert.deepEqual(await column("SELECT email FROM account"), ["eve@example.com"]);
   assert.deepEqual(await column("SELECT title FROM issue UNION SELECT text FROM notice"), []);
   await eventually(async () => assert.equal((await admin(`tenants/${tenant}`)).status, 404));
-  assert.equal(await notify("after", { type: "forebay.connection.ready", data: { tenant, app: "gitea" } }), 204);
+  assert.equal(await notify("after", { type: "forebay.run.stuck", data: { tenant, flow: "close" } }), 204);
   assert.equal(readLog("application"), log);
 }
 
@@ -274,20 +292,6 @@ async function equalsGitea(owner) {
   }
   const rows = await column("SELECT repository || '#' || number || ' ' || state FROM issue");
   assert.deepEqual(rows.sort(), expected.sort());
-}
-
-async function fitsPhone(screenshot) {
-  await browser.screenshot(screenshot);
-  const script = "const { scrollWidth, clientWidth } = document.documentElement; return scrollWidth - clientWidth";
-  assert.deepEqual([await browser.run("return innerWidth"), await browser.run(script)], [390, 0]);
-}
-
-/** Waits until the text of an element matches, without reloading the page. */
-function shows(selector, pattern) {
-  return eventually(async () => {
-    const text = await browser.run(`return document.querySelector("${selector}").innerText`);
-    assert.match(text.replace(/\s+/g, " ").trim(), pattern);
-  });
 }
 
 async function enterLogin(email, password) {

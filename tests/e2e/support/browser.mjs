@@ -1,4 +1,5 @@
-// Headless Chromium, driven through WebDriver like `support/browser.rs`.
+// Headless Chromium, driven through WebDriver like `browser.rs`, for the stories of the example applications.
+import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -50,9 +51,11 @@ export async function startBrowser() {
   const find = async (xpath) => (await call("POST", "/element", { using: "xpath", value: xpath }))[ELEMENT];
   const findControl = (label, within = "") =>
     find(`${within}//*[self::button or self::a or self::label][normalize-space()='${label}']`);
+  const cdp = (cmd, params) => call("POST", "/goog/cdp/execute", { cmd, params });
 
-  return {
+  const browser = {
     open: (url) => call("POST", "/url", { url }),
+    reload: () => call("POST", "/refresh", {}),
     run: (script) => call("POST", "/execute/sync", { script, args: [] }),
     cookie: (name) => call("GET", `/cookie/${name}`),
     /** Clicks a button, a link or a label, within the element at the XPath `within`. */
@@ -71,9 +74,19 @@ export async function startBrowser() {
     fill: (name, text) =>
       eventually(async () => call("POST", `/element/${await find(`//input[@name='${name}']`)}/value`, { text })),
     /** Sets the size of the page. A window cannot be as narrow as a phone. */
-    resize(width, height) {
-      const params = { width, height, deviceScaleFactor: 1, mobile: false };
-      return call("POST", "/goog/cdp/execute", { cmd: "Emulation.setDeviceMetricsOverride", params });
+    resize: (width, height) =>
+      cdp("Emulation.setDeviceMetricsOverride", { width, height, deviceScaleFactor: 1, mobile: false }),
+    setTimeZone: (timezoneId) => cdp("Emulation.setTimezoneOverride", { timezoneId }),
+    /** Waits until the text of an element matches, without reloading the page. */
+    shows: (selector, pattern) =>
+      eventually(async () => {
+        const text = await browser.run(`return document.querySelector("${selector}").innerText`);
+        assert.match(text.replace(/\s+/g, " ").trim(), pattern);
+      }),
+    async fitsPhone(screenshot) {
+      await browser.screenshot(screenshot);
+      const script = "const { scrollWidth, clientWidth } = document.documentElement; return scrollWidth - clientWidth";
+      assert.deepEqual([await browser.run("return innerWidth"), await browser.run(script)], [390, 0]);
     },
     async screenshot(name) {
       const directory = process.env.BROWSER_SCREENSHOTS;
@@ -81,4 +94,5 @@ export async function startBrowser() {
     },
     close: () => call("DELETE", "").finally(() => driver.kill()),
   };
+  return browser;
 }
