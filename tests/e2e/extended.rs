@@ -7,3 +7,4 @@ mod failover;
 mod gitea;
 mod python_client;
 mod schemathesis;
+mod support_inbox;
