@@ -47,7 +47,7 @@ async fn run_page_shows_each_change_as_text_without_polling() -> anyhow::Result<
     let harness = Harness::start_with(&["scripted"], &settings).await?;
     let ops = json!([
         {"call": {"method": "GET", "path": "/answer", "headers": {"forebay-stream": "answer"}}},
-        {"feed": {"name": "found", "value": XSS_PAYLOAD}},
+        {"feed": ["found", XSS_PAYLOAD]},
         {"progress": {"pages": 7}},
         wait_for_go(),
     ]);
