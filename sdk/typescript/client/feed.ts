@@ -36,7 +36,7 @@ export type FeedEvent =
   /** A value that the flow has passed to `ctx.emit`. */
   | { type: "emit"; name: string; value: any }
   | StreamedResponse
-  /** The host cannot resume the feed, as after a rewind. Forget all earlier events, because it starts again. */
+  /** The host cannot resume the feed, and starts it again. Forget all earlier events. */
   | { type: "restart" };
 
 /** The options of reading a feed. */
