@@ -13,7 +13,9 @@ export const ROUTES = {
   start_run: ["POST", "/api/v1/runs"],
   show_run: ["GET", "/api/v1/runs/{id}"],
   cancel_run: ["POST", "/api/v1/runs/{id}/cancel"],
+  follow_run: ["GET", "/api/v1/runs/{id}/events"],
   resolve_run: ["POST", "/api/v1/runs/{id}/resolve"],
+  create_run_token: ["POST", "/api/v1/runs/{id}/tokens"],
   send_signal: ["POST", "/api/v1/signals"],
   delete_tenant: ["DELETE", "/api/v1/tenants/{tenant}"],
   set_tenant: ["PATCH", "/api/v1/tenants/{tenant}"],
@@ -24,6 +26,7 @@ export type ErrorCode =
   | "already_ended"
   | "busy"
   | "conflict"
+  | "cursor_expired"
   | "forbidden"
   | "idempotency_conflict"
   | "incomplete_body"
@@ -40,9 +43,11 @@ export type ErrorCode =
   | "tenant_busy"
   | "tenant_disabled"
   | "timeout"
+  | "token_expired"
   | "too_large"
   | "too_many_failures"
   | "unauthorized"
+  | "unknown_stream"
   | "unprocessable"
   | "unstorable";
 
@@ -165,6 +170,22 @@ export interface components {
             /** When the tenant was deleted. */
             started_at: components["schemas"]["Timestamp"];
         };
+        /** Body of an error response. */
+        ErrorBody: {
+            /** Error details. */
+            error: components["schemas"]["ErrorDetail"];
+        };
+        /** Details of an API error. */
+        ErrorDetail: {
+            /** Machine-readable error code. */
+            code: string;
+            /** Human-readable description. */
+            message: string;
+            /** Why the `fields` of a form have not connected the tenant. It is the error code that a link would report, such as `key_rejected`, `invalid_field`, `check_failed`, `too_many_attempts`, `account_taken` or `account_mismatch`. */
+            reason?: string | null;
+            /** Current state of the resource, if the request conflicts with it. */
+            state?: string | null;
+        };
         EventId: string;
         /** A failed execution. */
         Failure: {
@@ -175,6 +196,22 @@ export interface components {
         };
         /** @enum {string} */
         FailureClass: "retry" | "rejected" | "invalid_input" | "panic" | "exception" | "trap" | "out_of_fuel" | "deadline" | "memory" | "bad_output" | "non_deterministic" | "repeated_write" | "account_changed" | "read_failed" | "read_rejected" | "flow_limit" | "host_crash" | "host";
+        /** The data of each server-sent event of a run's feed, by the event's name. This object itself is never sent. */
+        FeedEvents: {
+            /** The next part of a response. */
+            chunk: components["schemas"]["StreamChunk"];
+            /** A value that the flow has emitted. */
+            emit: components["schemas"]["RunEmit"];
+            /** A stream's step has ended. */
+            end: components["schemas"]["StreamEnd"];
+            /** Why the host closes the feed. */
+            error: components["schemas"]["ErrorBody"];
+            /** Another attempt's text follows. */
+            reset: components["schemas"]["StreamReset"];
+            /** The run, once the reader has caught up and after each change. */
+            run: components["schemas"]["Run"];
+        };
+        FeedName: string;
         /** A request that may have been carried out, and that is not sent again until somebody resolves it. */
         HeldStep: {
             /**
@@ -395,6 +432,13 @@ export interface components {
             /** What it waits for. Null while its flow is executing, and once it has ended. */
             waiting: components["schemas"]["Waiting"] | null;
         };
+        /** A value that a flow has emitted. */
+        RunEmit: {
+            /** The name that the flow has given it. */
+            name: components["schemas"]["FeedName"];
+            /** The value. */
+            value: unknown;
+        };
         RunId: string;
         /** The run that a notification is about. */
         RunNotice: {
@@ -423,6 +467,23 @@ export interface components {
          * @enum {string}
          */
         RunStatus: "queued" | "running" | "waiting" | "retrying" | "cancelling" | "succeeded" | "ignored" | "failed" | "cancelled";
+        /** A token that reads the feeds of one run and its descendants. */
+        RunToken: {
+            /** When it expires, which is no later than the token that has created it. */
+            expires_at: components["schemas"]["Timestamp"];
+            /** The token. */
+            token: string;
+            /** The URL of the run's feed on the intake listener, with the token. */
+            url: string;
+        };
+        /** Request body of `POST /api/v1/runs/{id}/tokens`. */
+        RunTokenRequest: {
+            /**
+             * Format: uint32
+             * Lifetime of the token. Defaults to 900.
+             */
+            expires_in_secs?: number | null;
+        };
         /** The schedules of a pack in one tenant. */
         Schedules: {
             /** In the order of the manifest. */
@@ -571,6 +632,61 @@ export interface components {
             source_key?: string | null;
             /** With `source_key`: what happens while the key has an unfinished run of the flow. Defaults to `wait`. */
             when_running?: components["schemas"]["WhenRunning"] | null;
+        };
+        /** A part of the body of a response. It is provisional until its stream has ended. */
+        StreamChunk: {
+            /**
+             * Format: uint32
+             * Number of the attempt, from 1.
+             */
+            attempt: number;
+            /** ID of the execution that has the step. */
+            execution_id: components["schemas"]["RunId"];
+            /**
+             * Format: uint32
+             * Number of the step.
+             */
+            step: number;
+            /** The name that the flow has given the stream. Several steps may use the same. */
+            stream: components["schemas"]["FeedName"];
+            /** The text that follows the previous chunk of this step and attempt. */
+            text: string;
+        };
+        /** The end of the step of a stream. */
+        StreamEnd: {
+            /**
+             * Format: uint32
+             * Number of the last attempt, or 0 if there was none.
+             */
+            attempt: number;
+            /** Whether the text is the whole body of a 2xx response. If not, discard it. */
+            complete: boolean;
+            /** ID of the execution that has the step. */
+            execution_id: components["schemas"]["RunId"];
+            /**
+             * Format: uint32
+             * Number of the step.
+             */
+            step: number;
+            /** Name of the stream. */
+            stream: components["schemas"]["FeedName"];
+        };
+        /** Tells a reader to discard the text of a step. */
+        StreamReset: {
+            /**
+             * Format: uint32
+             * Number of the attempt whose text follows.
+             */
+            attempt: number;
+            /** ID of the execution that has the step. */
+            execution_id: components["schemas"]["RunId"];
+            /**
+             * Format: uint32
+             * Number of the step.
+             */
+            step: number;
+            /** Name of the stream. */
+            stream: components["schemas"]["FeedName"];
         };
         /** The response that a flow receives for a step which is resolved as `published`. It has at most one kind of body. */
         SuppliedResponse: {
@@ -1100,6 +1216,32 @@ export interface operations {
             };
         };
     };
+    follow_run: {
+        parameters: {
+            query?: {
+                /** The `id` of the last event that the reader has handled. The header `Last-Event-ID` takes precedence. */
+                cursor?: string;
+                /** Leave out the emitted values, and all streams but this one. */
+                stream?: components["schemas"]["FeedName"];
+            };
+            header?: never;
+            path: {
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "text/event-stream": string;
+                };
+            };
+        };
+    };
     resolve_run: {
         parameters: {
             query?: never;
@@ -1121,6 +1263,31 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Run"];
+                };
+            };
+        };
+    };
+    create_run_token: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RunTokenRequest"];
+            };
+        };
+        responses: {
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunToken"];
                 };
             };
         };
