@@ -35,13 +35,16 @@ async function handle(account, { id, type, timestamp, data }) {
       id, account.id, text, timestamp,
     ]);
 
+  // A disconnect fails the sync that is under way, which is no news to the user.
+  const connection = await forebay.connections.get(account.tenant, "gitea");
+  if (!connection || connection.status === "disconnecting") return;
+
   // Any run can fail or get stuck. If a job's child fails, so does the job, and one notice is enough.
   const title = views.TITLES[data.flow];
   if (type === "forebay.run.failed" && title && data.cause !== "account_changed") await tell(`${title} has failed.`);
   if (type === "forebay.run.stuck") await tell(`${title ?? "A background job"} is delayed.`);
-  if (type === "forebay.connection.rejected") {
-    const connection = await forebay.connections.get(account.tenant, "gitea");
-    if (connection?.status === "rejected") await tell("Gitea has rejected your token. Please replace it.");
+  if (type === "forebay.connection.rejected" && connection.status === "rejected") {
+    await tell("Gitea has rejected your token. Please replace it.");
   }
 }
 

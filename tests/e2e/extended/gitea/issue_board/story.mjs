@@ -181,7 +181,7 @@ async function otherUsers() {
 
   await signUp("eve@example.com");
   for (const id of ["runs", "notices", "repositories", "issues"]) await shows(`#${id}`, /^Nothing yet.$/);
-  assert.equal(await browser.run(`return (await fetch("/runs/${run}/feed", { method: "POST" })).status`), 404);
+  assert.equal(await browser.run(`return fetch("/runs/${run}/feed", { method: "POST" }).then((r) => r.status)`), 404);
   await enterToken(await createToken("third"), "Connect");
   await shows("[role=alert]", /connected to another board. Disconnect it there/);
   for (let attempt = 2; attempt <= 9; attempt++) {
