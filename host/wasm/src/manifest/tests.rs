@@ -61,7 +61,16 @@ fn collect_and_when_running_order_a_route_by_source() {
         let error = parse_manifest(&format!("{PREAMBLE}[[routes]]\npath = 'a'\n{keys}")).unwrap_err();
         errors += &(error.to_string() + "\n");
     }
-    expect![[""]].assert_eq(&errors);
+    expect![[r#"
+        pack.toml line 7: `routes[0].when_running` needs a source key, which says what belongs together: add one
+        pack.toml line 8: `routes[0].collect.max_wait_ms` is missing: add e.g. `max_wait_ms = 30000`
+        pack.toml line 8: `routes[0].collect.quiet_ms` must not exceed the maximum wait
+        pack.toml line 8: `routes[0].when_running` must be one of wait, skip, replace
+        pack.toml line 9: `routes[0].ordering` must be `source` with `when_running`: remove it
+        pack.toml line 8: `routes[0].when_running` cannot be combined with `coalescing`: remove one
+        pack.toml line 8: `routes[0].when_running` has no effect on a signal, which starts no flow and is not queued: remove it
+        pack.toml line 9: `routes[0].response` cannot come from the flow, because `collect` and `when_running` can leave a request without a flow of its own: use a constant
+    "#]].assert_eq(&errors);
 }
 
 #[test]
