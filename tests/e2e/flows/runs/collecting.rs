@@ -150,12 +150,39 @@ async fn replaced_run_awaits_its_write_and_a_batch_survives_a_kill() -> anyhow::
     let rules = json!({"when_running": "replace"});
     let mut replaced = Vec::new();
     for (key, request) in [("write", post("/write/hang")), ("read", call("/read/hang"))] {
-        replaced.push(host.begin_with(key, &rules, json!({"ops": [request]})).await?);
+        replaced.push(host.begin_with(key, &rules, json!({"ops": [{"try": {"ops": [request]}}]})).await?);
         host.requested(&format!("/{key}/hang")).await?;
         host.begin_with(key, &rules, json!({"ops": []})).await?;
     }
     // The poll that has dropped the read has seen the write too.
     host.ended(&replaced[1], "cancelled").await?;
     assert_eq!(host.show(&replaced[0]).await?["status"], "cancelling");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batch_is_verified_and_exported_whole() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.add_collecting_route().await?;
+    let mut runs = Vec::new();
+    for n in 1..=3 {
+        runs.push(host.gather("exported", n, &json!(["events", call("/a")])).await?);
+    }
+    let run = host.ended(&runs[0], "succeeded").await?;
+    let event = id(&run["event_id"])?;
+    let verified: Value = serde_json::from_str(&host.env.forebay(&format!("event verify {event} --json")).await?)?;
+    assert_eq!(verified["same"], 1, "{verified}");
+
+    let deployment = &host.env.harness.deployment;
+    let PackFile { manifest_text, component, .. } =
+        PackFile::parse(&std::fs::read(deployment.path().join("next.fpk"))?)?;
+    let dir = deployment.path().join("pack");
+    std::fs::create_dir_all(dir.join("fixtures"))?;
+    std::fs::write(dir.join("pack.toml"), format!("build = {{ kind = 'component' }}\n{manifest_text}"))?;
+    std::fs::write(dir.join("component.wasm"), component)?;
+    std::fs::write(dir.join("fixtures/run.request.json"), host.env.forebay(&format!("event fixture {event}")).await?)?;
+    host.env.forebay(&format!("pack test {} --bless", dir.display())).await?;
+    let expected: Value = serde_json::from_slice(&std::fs::read(dir.join("fixtures/run.expected.json"))?)?;
+    assert_eq!(expected[0]["events"][0]["note"], r#"["events 1 2 3","200 a"]"#);
     Ok(())
 }
