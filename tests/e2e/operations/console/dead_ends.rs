@@ -266,7 +266,10 @@ async fn queued_run_links_to_the_one_ahead() -> anyhow::Result<()> {
 async fn refusal_blames_no_role_that_the_token_was_not_given() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let harness = Harness::start(&["scripted"]).await?;
-    let id = start_run(&harness, json!([]), "succeeded").await?;
+    let webhook = json!({"key": "k", "ops": []});
+    let accepted = forebay_testkit::http::post(harness.deployment.host.intake, "/in/demo/ordered", &webhook).await?;
+    let event = harness.admin().event(&event_ids(&accepted)?[0]).await?;
+    let id = event["runs"][0]["id"].as_str().unwrap_or_default();
     let token = create_token(&harness, "?tenant=demo", "application").await?;
     sign_out(&browser, &harness).await?;
     sign_in(&browser, &token).await?;
