@@ -67,6 +67,7 @@ async function showSettings() {
   $("#accounts").textContent = accounts.map(({ label, status }) => `${label}: ${status}`).join("\n") || "None yet.";
   const next = nextDigest && new Date(nextDigest).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
   $("#digest").textContent = next ? `The next is on ${next}.` : "Connect Slack to get one.";
+  if (next) $("[name=time]").value = new Date(nextDigest).toTimeString().slice(0, 5);
 }
 
 for (const form of document.forms) {

@@ -231,7 +231,8 @@ async function changeAccount() {
   await db.query("ROLLBACK");
   await shows("#connection", /^Create a token .* Connect$/);
   const imports = async () => (await (await admin(`runs?tenant=${tenant}&flow=import`)).json()).items;
-  await eventually(async () => assert.ok((await imports()).every((run) => run.finished_at)));
+  const isAtRest = ({ finished_at, waiting }) => finished_at || waiting?.reason === "connection_missing";
+  await eventually(async () => assert.deepEqual((await imports()).filter((run) => !isAtRest(run)), []));
   assert.deepEqual(await column("SELECT id FROM issue"), []);
 
   await enterToken(printed["Bob's token"], "Connect");
