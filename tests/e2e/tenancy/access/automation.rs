@@ -85,7 +85,7 @@ async fn application_creates_and_deletes_only_customers() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyhow::Result<()> {
+async fn application_controls_only_offered_flows_and_sees_no_execution() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
     let app = root.create_token("shop --role application");
     app.expect(200, "PATCH tenants/acme", json!({})).await;
@@ -129,7 +129,10 @@ async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyho
     activate_with(&harness, &root, "api = { signals = ['go'] }")?;
     app.get(&format!("runs/{run}")).await;
     let later = root.expect(202, "POST runs?tenant=acme", request).await;
-    let withdrawn = app.expect(403, &format!("GET runs/{}", id(&later)), Value::Null).await;
+    // It will be notified of that run's end, and so may read it.
+    app.get(&format!("runs/{}", id(&later))).await;
+    assert!(!succeed(&app, "run list").contains(id(&later)));
+    let withdrawn = app.expect(403, &format!("POST runs/{}/cancel", id(&later)), Value::Null).await;
     assert!(withdrawn.to_string().contains("api.flows"), "{withdrawn}");
     Ok(())
 }
