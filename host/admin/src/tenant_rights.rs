@@ -64,7 +64,11 @@ const ALLOWED: &[(&str, &str)] = &[
     ("follow_run", "cursor stream"),
     ("create_run_token", "expires_in_secs"),
     ("show_execution", "journal from_step from_child"),
-    ("start_run", "tenant pack flow connection input source_key collect when_running idempotency_key wait_ms"),
+    (
+        "start_run",
+        "tenant pack flow connection input source_key collect quiet_ms max_wait_ms max_events when_running \
+         idempotency_key wait_ms",
+    ),
     ("send_signal", "tenant pack name key connection run step body idempotency_key"),
     ("cancel_run", ""),
     ("cancel_runs", "ids"),
