@@ -9,8 +9,8 @@ use bytes::Bytes;
 use forebay_api as api;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::message::Resolution;
 use forebay_core::model::message::limits::HEADERS_MAX;
+use forebay_core::model::message::{MessageState, Resolution};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::step::{StepCall, StepResponse};
 use forebay_store::{ResolveOutcome, RowId};
@@ -194,7 +194,7 @@ fn check_account(deps: &AdminDeps, caller: &Caller, name: &DestinationName) -> R
     }
 }
 
-/// Validates the response that a caller supplies for the message `id`.
+/// Validates the response that a caller supplies for the message `id`, and copies it to the step's stream.
 async fn step_response(
     deps: &AdminDeps,
     id: MessageId,
@@ -208,7 +208,24 @@ async fn step_response(
     let payload =
         deps.store.messages().payloads(&[id]).await?.pop().ok_or_else(|| deps.not_found(RowId::Message(id)))?;
     let call = payload.step.ok_or_else(|| unprocessable("no flow waits for the response to this message"))?;
-    parse_response(supplied, &call).map(Some)
+    let response = parse_response(supplied, &call)?;
+    if call.options.stream.is_some() && (200..300).contains(&response.status) {
+        copy_to_stream(deps, id, &response).await?;
+    }
+    Ok(Some(response))
+}
+
+/// Shows a supplied response to the readers of the run's feed as another attempt. Like that of any attempt, its text
+/// must be stored before the step's outcome.
+async fn copy_to_stream(deps: &AdminDeps, id: MessageId, response: &StepResponse) -> Result<(), ApiError> {
+    let message = messages::find(deps, id).await?.detail.summary;
+    if let (MessageState::Uncertain, Some(run), Some(step)) = (message.state, message.run_id, message.step)
+        && let Some(mut stream) = deps.store.run_feeds().open_stream(run, step, deps.env.now()).await?
+    {
+        stream.write(&String::from_utf8_lossy(&response.body)).await;
+        stream.finish().await;
+    }
+    Ok(())
 }
 
 fn parse_response(supplied: api::SuppliedResponse, call: &StepCall) -> Result<StepResponse, ApiError> {

@@ -155,6 +155,26 @@ async fn a_kill_in_mid_answer_leaves_exactly_one_answer() -> anyhow::Result<()> 
     expect(&mut follow(&host.env.harness, &run, "").await?, &format!("[before]{rest}")).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_supplied_response_takes_the_place_of_a_lost_one() -> anyhow::Result<()> {
+    let (host, model) = start_with_model().await?;
+    let mut write = ask();
+    write["call"]["method"] = json!("POST");
+    let run = host.begin(json!([write, emit("after")])).await?;
+    let mut feed = follow(&host.env.harness, &run, "").await?;
+    let mut lost = model.respond(200).await?;
+    lost.write("half\n").await?;
+    expect(&mut feed, "half\n").await?;
+    drop(lost);
+    let show = async || host.env.api("GET", &format!("runs/{run}"), Value::Null).await;
+    until("the step is held", show, |run| run["waiting"]["reason"] == "uncertain").await?;
+    let resolution = json!({"as": "published", "response": {"body_text": "whole"}});
+    host.env.api("POST", &format!("runs/{run}/resolve"), resolution).await?;
+    let rest = "[reset 0/2]whole[end 0/2 true][after][succeeded]";
+    expect(&mut feed, rest).await?;
+    expect(&mut follow(&host.env.harness, &run, "").await?, rest).await
+}
+
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_feed_follows_retries_successors_and_replays_without_repeating() -> anyhow::Result<()> {
