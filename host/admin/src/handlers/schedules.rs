@@ -14,7 +14,7 @@ use forebay_core::model::pack::{Cadence, Manifest, Schedule};
 use forebay_platform::offload;
 use forebay_store::ScheduleId;
 use forebay_tenants::Credentials;
-use forebay_wasm::{check_cron, check_time_zone, shortest_period};
+use forebay_wasm::{CadenceError, check_cron, check_time_zone, shortest_period};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -30,6 +30,8 @@ const PERIOD_SECONDS_MAX: u32 = 31_536_000;
 
 /// A manifest may add seconds and years. Applications pass on what their customers enter, so these may not.
 const CRON_FIELDS_MAX: usize = 5;
+const CRON_FORM: &str =
+    "five fields: minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7), as in `30 8 * * MON-FRI`";
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -147,11 +149,10 @@ fn requested_cadence(update: &api::ScheduleUpdate) -> Result<Option<Cadence>, Ap
         (0, "") => Ok(None),
         (seconds @ ..=PERIOD_SECONDS_MAX, "") => Ok(Some(Cadence::Every(Duration::from_secs(seconds.into())))),
         (_, "") => refuse(format!("`every_seconds` must be at most {PERIOD_SECONDS_MAX}")),
-        (0, cron) if cron.split(' ').count() > CRON_FIELDS_MAX => {
-            refuse("`cron` must have five fields: minute, hour, day, month and weekday".to_owned())
-        }
+        (0, cron) if cron.split(' ').count() > CRON_FIELDS_MAX => refuse(format!("`cron` must have {CRON_FORM}")),
         (0, cron) => match check_cron(cron) {
             Ok(()) => Ok(Some(Cadence::Cron { expression: cron.to_owned(), time_zone: "UTC".to_owned() })),
+            Err(CadenceError::Malformed(_)) => refuse(format!("`cron` is invalid: expected {CRON_FORM}")),
             Err(error) => refuse(format!("`cron` {error}")),
         },
         (_, _) => refuse("`cron` cannot be combined with `every_seconds`".to_owned()),

@@ -225,7 +225,11 @@ async fn wait_for_end(
 fn check_outcome(api::Run { id, status, error, .. }: &api::Run) -> Result<(), CliError> {
     match (status, error) {
         // A flow ignores an event that it has nothing to do for, which is no error.
-        (RunStatus::Succeeded | RunStatus::Ignored, _) => Ok(()),
+        (RunStatus::Ignored, _) => {
+            note(&format!("{id} was ignored, skipped or superseded: `forebay run show {id}` says why"));
+            Ok(())
+        }
+        (RunStatus::Succeeded, _) => Ok(()),
         (RunStatus::Failed, Some(failure)) => {
             let message = sanitize_indented(&failure.message, 2);
             Err(CliError::Failed(format!("{id} has failed ({}): {message}", failure.class)))

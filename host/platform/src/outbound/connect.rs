@@ -73,7 +73,8 @@ const LOGGED_HOSTS_MAX: usize = 32;
 
 /// Describes a denied address and an unknown name alike. Telling them apart would let a tenant probe internal names.
 const NO_ALLOWED_ADDRESS: &str = "the URL's host does not resolve, or its address is not allowed (the log says which): check \
-    the name, and allow a private address with `publish.allow_networks` (for a tenant's own URL, `publish.tenant_networks`)";
+    the name, and allow a private address with `publish.allow_networks` (for a tenant's own URL, or one outside \
+    a destination's base URL, `publish.tenant_networks`)";
 
 const CLIENT_REFUSED: &str =
     "the server needs a valid client certificate: give the destination a `template` credential with a `certificate`";

@@ -72,7 +72,7 @@ pub enum AddressDenied {
     /// The address is in a non-public network that the operator has not allowed.
     #[error(
         "the address {address} is in {network}, which is not a public network: allow it with `publish.allow_networks` \
-         (for a tenant's own URL, `publish.tenant_networks`)"
+         (for a tenant's own URL, or one outside a destination's base URL, `publish.tenant_networks`)"
     )]
     Network {
         /// The denied address.

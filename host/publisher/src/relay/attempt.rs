@@ -113,7 +113,7 @@ impl Relay {
         let adapter = self.adapter();
         if !adapter.destination.http().is_some_and(|api| access.reach(api, target)) {
             let reason = "the URL is neither below the destination's base URL, nor at a host that its `redirect_hosts` \
-                          list without `*`";
+                          list without `*`, with the base URL's scheme and port";
             return Err(RelayError::Invalid(reason.to_owned()));
         }
         let secrets = adapter.secrets_for(&self.endpoint.tenant, access);
