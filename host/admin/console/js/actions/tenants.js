@@ -225,7 +225,7 @@ export function editPackSettings(tenant, pack) {
 
 /** Returns the buttons that run, pause and change a schedule in a tenant. @param {Schema<"TenantSchedule">} schedule */
 export function scheduleActions(tenant, pack, schedule) {
-  const { name, offered, state, every_seconds, cron, time_zone, operator_keys } = schedule;
+  const { name, app, offered, state, every_seconds, cron, time_zone, operator_keys } = schedule;
   if (!offered && !isOperator()) return [];
   /** Like `actionButton`, unless an operator has set `key` and the token is not one's. */
   const keyButton = (key, text, options) =>
@@ -253,9 +253,13 @@ export function scheduleActions(tenant, pack, schedule) {
       operation: "start_run",
       title: `Run ${name} now`,
       paragraphs: ["It starts after any run of the schedule that is in progress."],
-      command: `forebay run start ${pack} ${name} --tenant ${tenant}`,
-      run: async () => {
-        const { id } = await send("POST", "/api/v1/runs", { tenant }, { pack, flow: name });
+      fields: app ? [{ name: "connection", label: "Connection", hint: "Needed if the tenant has several." }] : [],
+      command: ({ connection }) =>
+        `forebay run start ${pack} ${name} --tenant ${tenant}` +
+        (connection ? ` --connection ${shellQuote(connection)}` : ""),
+      run: async ({ connection }) => {
+        const request = { pack, flow: name, connection: connection || undefined };
+        const { id } = await send("POST", "/api/v1/runs", { tenant }, request);
         return ["The run ", idLink(id), " is queued."];
       },
     }),

@@ -36,13 +36,16 @@ export function startRun(pack, { name: flow, scheduled, offered, with_source_key
     fields: [
       { ...tenantField(tenants.length === 1 ? tenants[0] : null), required: true, suggestions: tenants },
       ...(scheduled ? [] : inputFields),
+      { name: "connection", label: "Connection", hint: "Needed if the tenant has several.", advanced: true },
     ],
-    command: ({ tenant, input, source_key: key }) =>
+    command: ({ tenant, connection, input, source_key: key }) =>
       `forebay run start ${pack} ${flow} --tenant ${tenant || "TENANT"}` +
+      (connection ? ` --connection ${shellQuote(connection)}` : "") +
       (input ? ` --input ${shellQuote(input)}` : "") +
       (key ? ` --source-key ${shellQuote(key)}` : ""),
-    run: async ({ tenant, input, source_key: key }) => {
-      const request = { pack, flow, input: parseInput(input), source_key: key || undefined };
+    run: async ({ tenant, connection, input, source_key: key }) => {
+      const names = { pack, flow, connection: connection || undefined };
+      const request = { ...names, input: parseInput(input), source_key: key || undefined };
       const { id } = await post("/api/v1/runs", { tenant }, { ...request, idempotency_key: idempotencyKey });
       location.hash = `/runs/${id}`;
       return "The run has started.";
