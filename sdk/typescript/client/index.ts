@@ -68,12 +68,6 @@ export interface RunOptions extends CallOptions {
   tenant?: string;
 }
 
-/** The options of {@link Runs.watch}. */
-export interface WatchOptions extends RunOptions {
-  /** @deprecated It has no effect, because the host sends each change. */
-  intervalMs?: number;
-}
-
 const PAGE_ITEMS = 100;
 /** The least time between two requests that wait for a run. */
 const WAIT_INTERVAL_MS = 1_000;
@@ -266,7 +260,7 @@ class Runs {
    * Yields a run as it is now, and again when its status, error, reason for waiting or progress has changed. The last
    * value is that of the ended run. A short state may be missed.
    */
-  async *watch(id: string, options: WatchOptions = {}): AsyncGenerator<Run, void> {
+  async *watch(id: string, options: RunOptions = {}): AsyncGenerator<Run, void> {
     await this.#checkTenant(id, options);
     const url = this.#transport.url("follow_run", { path: { id } });
     let previous: string | undefined;

@@ -200,7 +200,7 @@ test("watch yields each change once, through an outage, and ends with the run", 
   const states = (...runs) => feed([["emit", { name: "n" }], ...runs.map((run) => ["run", run])]);
   const replies = [states(...changes.slice(0, 2), successor), error(503, "not_serving"), states(...changes.slice(1))];
   const { forebay, lines } = await scripted(t, replies);
-  assert.deepEqual(await collect(forebay.runs.watch("run_1", { intervalMs: 5 })), changes);
+  assert.deepEqual(await collect(forebay.runs.watch("run_1")), changes);
   assert.deepEqual(
     lines(),
     ["", "?cursor=4", "?cursor=4"].map((query) => `GET /api/v1/runs/run_1/events${query}`),
