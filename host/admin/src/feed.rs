@@ -25,6 +25,7 @@ use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::{
     FeedChanges, FeedItem, FeedOwner, FollowError, READERS_PER_RUN_MAX, RunFeedCursor, RunFeedPage, RunFeedReader,
 };
+use forebay_tenants::callback_mask;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use http::{HeaderMap, StatusCode, header};
@@ -33,7 +34,6 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use crate::access::{denied, reauthenticate};
-use crate::callback_mask;
 use crate::deps::{AdminDeps, Stage};
 use crate::error::ApiError;
 use crate::error_codes as codes;

@@ -23,7 +23,6 @@
 mod access;
 mod audit;
 mod batch;
-mod callback_mask;
 mod checks;
 mod console;
 mod cursor;

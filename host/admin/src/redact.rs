@@ -28,13 +28,14 @@ use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
 use forebay_core::model::url::split_origin;
 use forebay_store::StoredRun;
 use forebay_supervisor::Recording;
+use forebay_tenants::callback_mask;
 use http::header::CONTENT_TYPE;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::feed::EVENT_STREAM;
+use crate::run_access;
 use crate::scope::{Caller, Role};
-use crate::{callback_mask, run_access};
 
 const WITHHELD: &str = "(hidden from the tokens of a tenant, because it may quote a shared destination)";
 const NEEDS_READ: &str = "(hidden from tokens without the role `read`)";

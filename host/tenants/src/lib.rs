@@ -10,6 +10,7 @@
 
 mod access;
 mod bindings;
+pub mod callback_mask;
 mod credentials;
 mod destinations;
 mod encryption_check;

@@ -4,30 +4,37 @@
 //! does not contain, so all that precedes such a *separator* is safe at once. Server-sent events and lines of JSON thus
 //! pass without delay. Keeping back only what matches a secret would let a sender whose input the server quotes guess
 //! it, byte by byte.
+//!
+//! An API can also quote a callback URL. A reader may begin anywhere in the text, so those are masked here for all.
 
 use bytes::Bytes;
 use forebay_store::StreamWriter;
 
 use crate::access::Access;
+use crate::callback_mask;
 
 /// Masking a short secret as a word looks at this many bytes around it.
 const WORD_CONTEXT_BYTES: usize = 3;
+/// The size at which an unfinished word is written although it might end in the start of a callback URL.
+const HELD_WORD_BYTES_MAX: usize = 256 * 1_024;
 
 /// The copy of one response.
 pub(super) struct BodyCopy {
     writer: StreamWriter,
     pub(super) text: MaskedText,
+    words: WholeWords,
 }
 
 impl BodyCopy {
     pub(super) fn new(writer: StreamWriter) -> Self {
-        Self { writer, text: MaskedText::default() }
+        Self { writer, text: MaskedText::default(), words: WholeWords::default() }
     }
 
     /// Writes what is safe to show. Returns `None` once the copy has ended.
     pub(super) async fn flush(mut self: Box<Self>, access: &Access, end: End) -> Option<Box<Self>> {
-        let text = &mut self.text;
-        let text = access.offload_masking(text.window.len(), || text.take(access, end)).await?;
+        let Self { text, words, .. } = &mut *self;
+        let bytes = text.window.len() + words.unfinished.len();
+        let text = access.offload_masking(bytes, || Some(words.mask(&text.take(access, end)?, end))).await?;
         self.writer.write(&text).await;
         if end == End::Open {
             return Some(self);
@@ -88,6 +95,28 @@ impl MaskedText {
     }
 }
 
+/// Masks the callback URLs in a text that arrives in parts.
+#[derive(Default)]
+struct WholeWords {
+    unfinished: String,
+}
+
+impl WholeWords {
+    /// Returns the words that `part` completes.
+    fn mask(&mut self, part: &str, end: End) -> String {
+        // An encoded word can span lines, but a line must not wait for the next.
+        let is_in_word = |letter: char| letter != '\n' && u8::try_from(letter).is_ok_and(callback_mask::is_in_word);
+        let is_held = end == End::Open && self.unfinished.len() + part.len() < HELD_WORD_BYTES_MAX;
+        let words = if is_held { part.trim_end_matches(is_in_word) } else { part };
+        if is_held && words.is_empty() {
+            self.unfinished += part;
+            return String::new();
+        }
+        let text = std::mem::replace(&mut self.unfinished, part[words.len()..].to_owned()) + words;
+        callback_mask::mask(text.as_bytes()).map_or(text, |masked| String::from_utf8_lossy(&masked).into_owned())
+    }
+}
+
 /// Returns the length of the start of a UTF-8 sequence with which `bytes` end.
 fn incomplete_character_bytes(bytes: &[u8]) -> usize {
     let is_incomplete =
@@ -124,6 +153,21 @@ mod tests {
                 text += &masker.take(&access, End::Reached).unwrap();
                 assert_eq!(text, expected, "parts of {size} bytes");
             }
+        }
+    }
+
+    #[test]
+    fn every_division_of_a_text_hides_its_callback_urls() {
+        let secret = "9f".repeat(16);
+        let token = format!("{}00000001{secret}", "ab".repeat(16));
+        let body = format!("see https://a.example/callbacks/{token}, é {token}\n%2Fcallbacks%2F{token}");
+        for size in 1..body.len() {
+            let mut words = WholeWords::default();
+            let letters = Vec::from_iter(body.chars());
+            let mut text =
+                String::from_iter(letters.chunks(size).map(|part| words.mask(&String::from_iter(part), End::Open)));
+            text += &words.mask("", End::Reached);
+            assert!(text.len() == body.len() && !text.contains("9f"), "parts of {size} characters: {text}");
         }
     }
 

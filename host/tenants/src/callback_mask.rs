@@ -1,8 +1,8 @@
 //! Finds the tokens of callback URLs in the JSON of a response, and replaces them with asterisks.
 //!
 //! A flow can create a callback URL, `…/callbacks/TOKEN`, and give it to another service. Whoever knows the token can
-//! resume the run, so `redact::callback_urls` passes every response to a caller other than an operator through
-//! [`mask`]. A token consists of hexadecimal digits. The first 40 name the run and the step, and the rest are secret.
+//! resume the run, so the admin API passes every response to a caller other than an operator through [`mask`].
+//! A token consists of hexadecimal digits. The first 40 name the run and the step, and the rest are secret.
 //!
 //! A flow can encode the URL before it hands it on, and the API itself shows a binary body in base64. So every *word*,
 //! a long sequence of characters that could be base64, hex or percent-encoding, is also decoded in each of those ways,
@@ -28,7 +28,7 @@ const PROBE_DIGITS: usize = 24;
 const PATH_WORD: &[u8] = b"callbacks";
 
 /// Returns a copy of `json` with the tokens masked, or `None` if it contains no token.
-pub(crate) fn mask(json: &[u8]) -> Option<Vec<u8>> {
+pub fn mask(json: &[u8]) -> Option<Vec<u8>> {
     let mut masked = None;
     for range in plain_tokens(json) {
         masked.get_or_insert_with(|| json.to_vec())[range].fill(b'*');
@@ -93,7 +93,7 @@ fn words(text: &[u8]) -> Vec<Range<usize>> {
 }
 
 /// Returns `true` for the digits of the encodings, for their escapes, and for the line breaks of a MIME body.
-fn is_in_word(byte: u8) -> bool {
+pub(crate) fn is_in_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'-' | b'_' | b'%' | b'\\' | b'\r' | b'\n')
 }
 
