@@ -95,7 +95,7 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 40] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 42] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
     "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
     "forebay/sdk/src/bindings.rs" <- "sdk/rust/src/bindings.rs"
@@ -103,6 +103,7 @@ const VENDORED_FILES: [(&str, &str); 40] = embed_files! {
     "forebay/sdk/src/body.rs" <- "sdk/rust/src/body.rs"
     "forebay/sdk/src/child.rs" <- "sdk/rust/src/child.rs"
     "forebay/sdk/src/client.rs" <- "sdk/rust/src/client.rs"
+    "forebay/sdk/src/collect.rs" <- "sdk/rust/src/collect.rs"
     "forebay/sdk/src/combinators.rs" <- "sdk/rust/src/combinators.rs"
     "forebay/sdk/src/context.rs" <- "sdk/rust/src/context.rs"
     "forebay/sdk/src/decode.rs" <- "sdk/rust/src/decode.rs"
@@ -127,6 +128,7 @@ const VENDORED_FILES: [(&str, &str); 40] = embed_files! {
     "forebay/sdk/src/step/linger.rs" <- "sdk/rust/src/step/linger.rs"
     "forebay/sdk/src/sync.rs" <- "sdk/rust/src/sync.rs"
     "forebay/sdk/src/sync/clear.rs" <- "sdk/rust/src/sync/clear.rs"
+    "forebay/sdk/src/sync/listing.rs" <- "sdk/rust/src/sync/listing.rs"
     "forebay/sdk/src/sync/round.rs" <- "sdk/rust/src/sync/round.rs"
     "forebay/sdk/src/sync/table.rs" <- "sdk/rust/src/sync/table.rs"
     "forebay/sdk/src/task.rs" <- "sdk/rust/src/task.rs"
