@@ -115,10 +115,7 @@ impl FeedRequest {
         if cursor == Some(END_CURSOR) {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        let cursor = cursor
-            .map(str::parse::<RunFeedCursor>)
-            .transpose()
-            .map_err(|error| ApiError::Unprocessable(format!("{error}")))?;
+        let cursor = cursor.map(|id| self.parse_event_id(id)).transpose()?;
         let feeds = Arc::clone(&self.deps.services()?.feeds);
         let slot = feeds.read_slot(Some(&self.owner.tenant)).await;
         let reader =
@@ -144,6 +141,23 @@ impl FeedRequest {
         // The second header keeps nginx from buffering the response.
         let headers = [(header::CONTENT_TYPE.as_str(), EVENT_STREAM), ("x-accel-buffering", "no")];
         Ok((headers, Body::from_stream(pages)).into_response())
+    }
+
+    /// Returns the start of the IDs of this run's events. Two runs can have the same cursors, because those derive from
+    /// the time, so the IDs also have the random end of the run's own.
+    fn event_id_prefix(&self) -> String {
+        let &[.., a, b, c, d] = self.owner.run.as_bytes();
+        format!("{:08x}", u32::from_be_bytes([a, b, c, d]))
+    }
+
+    fn event_id(&self, cursor: &RunFeedCursor) -> String {
+        format!("{}.{cursor}", self.event_id_prefix())
+    }
+
+    fn parse_event_id(&self, id: &str) -> Result<RunFeedCursor, ApiError> {
+        let (prefix, cursor) = id.split_once('.').unwrap_or_default();
+        let cursor = cursor.parse::<RunFeedCursor>().map_err(|error| ApiError::Unprocessable(error.to_string()))?;
+        if prefix == self.event_id_prefix() { Ok(cursor) } else { Err(refusal(FollowError::StaleCursor)) }
     }
 
     async fn read_run(&self) -> Result<api::Run, ApiError> {
@@ -243,7 +257,7 @@ impl Feed {
         }
         self.unread.stored |= page.has_more;
         for (item, cursor) in &page.items {
-            let id = Some(cursor.to_string());
+            let id = Some(self.request.event_id(cursor));
             match item {
                 FeedItem::Emit(data) => write_event(events, "emit", id, data),
                 FeedItem::Chunk(data) => write_event(events, "chunk", id, data),
@@ -280,7 +294,7 @@ impl Feed {
         if self.has_ended {
             self.request.check_stream().await?;
         }
-        let id = if self.has_ended { END_CURSOR.to_owned() } else { self.reader.cursor().to_string() };
+        let id = if self.has_ended { END_CURSOR.to_owned() } else { self.request.event_id(self.reader.cursor()) };
         write_event(events, "run", Some(id), &run);
         self.sent_run = Some(run);
         Ok(())
