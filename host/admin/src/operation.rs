@@ -131,12 +131,13 @@ impl Content {
         Self::Json { schema, components: Vec::new() }
     }
 
-    /// Returns `true` if an object anywhere in the schema has a field called `name`.
+    /// Returns `true` if an object anywhere in the schema has a field called `name`, or may have any.
     fn has_field(&self, name: &str) -> bool {
         fn declares(schema: &Value, name: &str) -> bool {
             let parts = schema.as_object().into_iter().flat_map(|keywords| keywords.values());
             let mut parts = parts.chain(schema.as_array().into_iter().flatten());
-            schema["properties"].get(name).is_some() || parts.any(|part| declares(part, name))
+            let is_own = schema["properties"].get(name).is_some() || schema["additionalProperties"] == true;
+            is_own || parts.any(|part| declares(part, name))
         }
         matches!(self, Self::Json { schema, components } if declares(&json!([schema, components]), name))
     }
