@@ -143,7 +143,7 @@ async fn application_is_offered_nothing_in_a_configured_tenant() -> anyhow::Resu
             return visit('/flows').then(() => press('scripted child Start…', (form) => { \
               read(form); form.elements.tenant.value = 'nobody'; \
             })).then(() => shown)";
-        assert_eq!(scene.browser.run(form).await?, json!(["tenant", "acme", "held", "input"]));
+        assert_eq!(scene.browser.run(form).await?, json!(["tenant", "acme", "held", "input", "connection"]));
     }
     // These roles apply in every tenant.
     for roles in [&["application", "operate"][..], &["application", "monitor", "connect"]] {

@@ -69,7 +69,7 @@ async fn backup_of_format_0_is_restored_and_converted() -> anyhow::Result<()> {
     run(offline(&site, &["backup"]).arg(&backup)).await?;
     run(offline(&site, &["restore"]).arg(&backup)).await?;
     let report = run(&mut offline(&site, &["migrate"])).await?;
-    ensure!(report == "applied 4 migrations: schema is now at version 4 (was 0)\n", "{report}");
+    ensure!(report == "applied 6 migrations: schema is now at version 6 (was 0)\n", "{report}");
     Ok(())
 }
 
