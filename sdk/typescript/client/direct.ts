@@ -41,7 +41,7 @@ export class DirectCaller {
       init.signal?.throwIfAborted();
       throw new UnreachableError(`Forebay at ${new URL(request.url).origin} did not answer a direct call`, { cause });
     }
-    if (!response.headers.has("forebay-relayed")) throw toApiError(response, await response.text());
+    if (!response.headers.has("forebay-relayed")) throw toApiError(response, await readError(response, init.signal));
     return checkRedirect(response, init.redirect);
   }
 
@@ -79,6 +79,13 @@ export class DirectCaller {
     }
     return url;
   }
+}
+
+/** Returns the body of an error, or nothing if that breaks off. The headers still say what has happened. */
+async function readError(response: Response, signal?: AbortSignal | null): Promise<string> {
+  const text = await response.text().catch(() => "");
+  signal?.throwIfAborted();
+  return text;
 }
 
 function checkRedirect(response: Response, mode: RequestRedirect | undefined): Response {

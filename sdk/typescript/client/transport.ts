@@ -292,7 +292,8 @@ function toFailure(response: Response, text: string): Failure {
  * @internal
  */
 export function toApiError({ status, headers }: Response, text: string): ApiError {
-  const { code, message, reason } = parseJson(text)?.error ?? {};
+  // A direct call's error has its code in a header too, which is all that the response to a `HEAD` has.
+  const { code = headers.get("forebay-error"), message = code, reason } = parseJson(text)?.error ?? {};
   const retryAfterMs = parseRetryAfter(headers.get("retry-after") ?? "");
   if (typeof code === "string") return new ApiError(status, code, message, reason, retryAfterMs);
   const unexpected = `the response, with status ${status}, is not from Forebay's API`;

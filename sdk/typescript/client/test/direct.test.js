@@ -43,3 +43,13 @@ test("the fetch for a vendor's client sends every URL to the host, with the host
   assert.deepEqual([requests[0].body, requests[0].headers.authorization], [2, "Bearer secret"]);
   assert.equal(requests[1].headers["forebay-redirect"], "manual");
 });
+
+test("the host's error has its code even without a body", async (t) => {
+  const headers = { "forebay-error": "connection_missing", "content-length": "100" };
+  const breakOff = (response) => response.writeHead(424, headers).write("{", () => response.socket.end());
+  const { forebay } = await scripted(t, [error(424, "connection_missing", headers), breakOff]);
+  for (const method of ["HEAD", "GET"]) {
+    const call = forebay.request("acme", "slack", "/x", { method });
+    await assert.rejects(call, { name: "ApiError", status: 424, code: "connection_missing" });
+  }
+});
