@@ -84,13 +84,22 @@ export async function* followRun(
   { retryForMs, timeoutMs, fetch, run, ...options }: FollowRunOptions = {},
 ): AsyncGenerator<FeedEvent, void> {
   async function locate(): Promise<URL> {
-    const given = new URL(typeof url === "function" ? await url() : url);
+    const given = new URL(typeof url === "function" ? await unlessAborted(url, options.signal) : url);
     if (run === undefined) return given;
     return new URL(`../${encodeURIComponent(checkName("run", run))}/events${given.search}`, given);
   }
   const first = await locate();
   const transport = new Transport({ url: first, retryForMs, timeoutMs, fetch });
   yield* follow({ transport, url: first, renew: typeof url === "function" ? locate : undefined }, options);
+}
+
+/** Returns the result of `call`, but waits for it only until `signal` is aborted. */
+async function unlessAborted<Value>(call: () => Value | Promise<Value>, signal?: AbortSignal): Promise<Value> {
+  signal?.throwIfAborted();
+  const { promise: aborted, reject } = Promise.withResolvers<never>();
+  const abort = () => reject(signal?.reason);
+  signal?.addEventListener("abort", abort);
+  return Promise.race([aborted, Promise.try(call)]).finally(() => signal?.removeEventListener("abort", abort));
 }
 
 /** @internal */
@@ -131,7 +140,7 @@ export async function* runsOf(source: Source, signal?: AbortSignal): AsyncGenera
 async function* read({ transport, url, renew }: Source, { stream, signal }: FeedOptions): AsyncGenerator<HostEvent> {
   const retries = transport.retries();
   let cursor: string | undefined;
-  // A token that expires before it has been of any use is not renewed, which could go on for ever.
+  // A new token that has expired at its first use is not renewed, which could go on for ever.
   let mayRenew = true;
   for (;;) {
     const target = new URL(url);
@@ -152,7 +161,6 @@ async function* read({ transport, url, renew }: Source, { stream, signal }: Feed
     }
     if (hasWorked) retries.recovered(performance.now() - openedAt);
     else failure ??= unanswered("GET", target);
-    mayRenew ||= hasWorked;
 
     const code = failure?.error instanceof ApiError ? failure.error.code : undefined;
     if (code === "token_expired" && renew && mayRenew) {
@@ -163,6 +171,7 @@ async function* read({ transport, url, renew }: Source, { stream, signal }: Feed
       yield { event: "restart" };
     } else {
       await (failure ? retries.afterFailure(failure, signal) : retries.afterClose(signal));
+      mayRenew = true;
     }
   }
 }

@@ -180,6 +180,21 @@ test("an expired token is an error if there is no other, or that has expired too
   assert.equal(requests.length, 3);
 });
 
+test("a new token that expires during an outage is renewed too", async (t) => {
+  const expired = error(401, "token_expired");
+  const { url } = await scripted(t, [expired, error(503, "not_serving"), expired, feed([run("succeeded")])]);
+  assert.deepEqual(summarize(await collect(followRun(() => url))), ["succeeded"]);
+});
+
+test("a signal ends the wait for a URL", { timeout: 5_000 }, async (t) => {
+  const { url } = await scripted(t, [error(401, "token_expired")]);
+  for (const urls of [[], [url]]) {
+    const controller = new AbortController();
+    const getUrl = () => urls.shift() ?? new Promise(() => setImmediate(() => controller.abort("reason")));
+    await assert.rejects(collect(followRun(getUrl, { signal: controller.signal })), (reason) => reason === "reason");
+  }
+});
+
 test("an error does not quote the token", async (t) => {
   const { url } = await scripted(t, [(response) => response.destroy()]);
   const failure = await collect(followRun(`${url}/?token=secret`, { retryForMs: 0 })).catch((failure) => failure);
