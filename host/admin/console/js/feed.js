@@ -65,7 +65,8 @@ export class Feed {
   async resume(run, listener) {
     this.#listener = listener;
     this.#shown = stateOf(run);
-    if (this.#controller || this.#ending === endingOf(run)) return;
+    // A tab that has loaded in the background would keep one of the browser's six connections to the host.
+    if (this.#controller || this.#ending === endingOf(run) || document.hidden) return;
     await new Promise((resolve) => {
       setTimeout(resolve, BACKLOG_MS_MAX);
       this.#read(resolve).finally(() => resolve(null));
@@ -120,7 +121,10 @@ export class Feed {
     const whole = (earlier?.text ?? "") + text;
     const isCut = earlier?.isCut || whole.length > TEXT_LENGTH_MAX;
     this.responses.set(key, { stream, step, attempt, state, text: whole.slice(-TEXT_LENGTH_MAX), isCut });
-    if (this.responses.size > RESPONSES_MAX) this.responses.delete([...this.responses.keys()][0]);
+    if (this.responses.size <= RESPONSES_MAX) return;
+    // One that is arriving would come back without its beginning. The host limits the number of those.
+    const oldest = [...this.responses].find(([, response]) => response.state !== "arriving");
+    if (oldest) this.responses.delete(oldest[0]);
   }
 }
 
