@@ -472,7 +472,7 @@ async fn calls_are_audited_and_counted_without_provider_data() -> anyhow::Result
     assert_eq!(host.call("GET acme/crm@work/private").await?, "424 connection_missing");
     assert_eq!(host.env.sum("forebay_direct_calls_total", "outcome=\"relayed\"").await?, 1.0);
     assert_eq!(host.env.sum("forebay_direct_calls_total", "outcome=\"connection_missing\"").await?, 1.0);
-    // A shutdown stores the entries that are still queued.
+    // A shutdown stores the statuses that are still queued.
     host.env.harness.stop().await?;
     host.env.harness.restart().await?;
     let audit = host.env.api("GET", "audit?operation=direct_call&tenant=acme", Value::Null).await?;
@@ -484,6 +484,19 @@ async fn calls_are_audited_and_counted_without_provider_data() -> anyhow::Result
         [json!(["app", "/direct/acme/crm", 404, {"method": "POST"}]), json!(["app", "/direct/acme/crm", 424, refused])];
     assert_eq!(entries, BTreeSet::from(expected.map(|entry| entry.to_string())));
     assert!(!std::fs::read_to_string(&host.env.harness.deployment.host.log)?.contains("private"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn call_keeps_its_audit_entry_through_a_kill() -> anyhow::Result<()> {
+    let mut host = Host::start(json!({})).await?;
+    for line in ["POST acme/crm/ok", "GET acme/crm/ok"] {
+        assert_eq!(host.call(line).await?, "200 ok");
+    }
+    host.env.harness.kill().await?;
+    host.env.harness.restart().await?;
+    let audit = host.env.api("GET", "audit?operation=direct_call", Value::Null).await?;
+    assert_eq!(audit["items"].as_array().context("no items")?.len(), 2);
     Ok(())
 }
 
