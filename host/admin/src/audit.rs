@@ -47,8 +47,8 @@ const OMITTED: &str = "…";
 const READ_PERIOD_MS: i64 = 10 * 60_000;
 /// Maximum number of reads that a host remembers. Forgetting one only costs another entry.
 const RECENT_READS_MAX: usize = 16_384;
-/// Time that a read waits for its entry to be stored.
-const READ_ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a read or a direct call waits for its entry to be stored.
+pub(crate) const ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Length of the periods in which a token's calls of one operation share an entry, once its tenant has exceeded its
 /// storage quota as far as [`QuotaLevel::Runaway`].
 const RUNAWAY_PERIOD_MS: i64 = 60_000;
@@ -166,7 +166,7 @@ impl<'a> Audit<'a> {
         self.entry.tenant = tenant;
         self.entry.status = Some(StatusCode::OK.as_u16());
         log(&self.entry);
-        let saved = tokio::time::timeout(READ_ENTRY_TIMEOUT, self.store.audit().save(self.entry, self.caller)).await;
+        let saved = tokio::time::timeout(ENTRY_TIMEOUT, self.store.audit().save(self.entry, self.caller)).await;
         if !matches!(saved, Ok(Ok(()))) {
             if is_log_enough {
                 return Ok(());

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Every response has either [`headers::ERROR`], if the host itself answers, or else [`headers::RELAYED`].
 //! - A tenant's token is refused: a call has all of the access that the customer has granted to the operator's app.
-//! - A call waits for no commit, and is refused if it cannot be audited.
+//! - Nothing is sent until the call's audit entry is durable.
 
 mod address;
 mod audit_queue;
@@ -40,6 +40,7 @@ use tokio::time::timeout_at;
 
 use self::address::{Address, Key};
 pub(crate) use self::audit_queue::AuditQueue;
+use self::audit_queue::OpenEntry;
 use crate::AdminOptions;
 use crate::access::{AccessControl, denied, reauthenticate};
 use crate::deps::{AdminDeps, Services};
@@ -169,7 +170,7 @@ impl RelayEndpoint {
             caller.require_host("make direct calls").map_err(denied)?;
             let address = Address::parse(&parts.uri, key)?;
             let entry = self.audit.begin(self.audit_entry(&caller, connection, &parts.method, &address.target))?;
-            let result = self.call(&caller, connection, &address, &parts, body).await;
+            let result = self.call(&caller, &entry, connection, &address, &parts, body).await;
             match &result {
                 Ok(response) => entry.finish(response.status().as_u16(), None),
                 Err(Refusal(error, _)) => entry.finish(error.code().status, Some(error.code().name)),
@@ -203,6 +204,7 @@ impl RelayEndpoint {
     async fn call(
         &self,
         caller: &Caller,
+        entry: &OpenEntry<'_>,
         connection: &Arc<Connection>,
         address: &Address,
         parts: &Parts,
@@ -219,7 +221,8 @@ impl RelayEndpoint {
             RelayError::RateLimited { reason, retry_in: Duration::ZERO }
         })?;
         let (body, memory) = self.read_body(tenant, body).await?;
-        // The body may have taken long, so everything that can be revoked is checked after it.
+        entry.until_durable().await?;
+        // The body and the entry may have taken long, so everything that can be revoked is checked after them.
         reauthenticate(&self.deps, caller, &parts.headers)?;
         let relay = self.find(&services, &address.target).await?;
         let request = RelayRequest {

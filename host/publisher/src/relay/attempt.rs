@@ -14,6 +14,7 @@ use forebay_core::http::Verdict;
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::{AfterAttempt, MessageKind};
 use forebay_core::model::url::{self, HostPattern};
+use forebay_platform::outbound::BodyError;
 use forebay_platform::secrets::Secret;
 use forebay_store::{Backoff, Payload};
 use forebay_tenants::{Access, BodyParts, Exchange, ExchangeError, Judgement, Reply};
@@ -105,7 +106,7 @@ impl Relay {
             end = stream(&attempt, reply.body.into(), &parts) => end,
         };
         drop(permit);
-        drop(parts.send(end.map(|()| None).map_err(|cause| lost(&method, cause))).await);
+        drop(parts.send(end.map(|()| None).map_err(|cause| lost(&method, cause.to_string()))).await);
     }
 
     /// Checks that `target` may get the credential, and returns the secrets that sign the request.
@@ -236,23 +237,33 @@ impl Relay {
     }
 }
 
-/// Hands the rest of a body to `parts`. The error says why it is incomplete.
+/// Why the caller gets only a part of a streamed body.
+#[derive(Debug, thiserror::Error)]
+enum Interruption {
+    #[error("the response has stalled")]
+    Stalled,
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error("the caller has left")]
+    CallerLeft,
+}
+
+/// Hands the rest of a body to `parts`.
 async fn stream(
     attempt: &Attempt<'_>,
     mut body: BodyParts<'_>,
     parts: &mpsc::Sender<Result<Option<Bytes>, RelayError>>,
-) -> Result<(), String> {
-    loop {
-        let part = attempt.timer.limit(body.read()).await.map_err(|_| "the response has stalled".to_owned())?;
-        let Some(part) = part.map_err(|error| error.to_string())? else { return Ok(()) };
+) -> Result<(), Interruption> {
+    while let Some(part) = attempt.timer.limit(body.read()).await.map_err(|_| Interruption::Stalled)?? {
         attempt.timer.receive(part.len() as u64);
         if part.is_empty() {
             continue;
         }
         // The listener ends a response that is read too slowly.
         let _pause = attempt.timer.pause();
-        parts.send(Ok(Some(part))).await.map_err(|_| "the caller has left".to_owned())?;
+        parts.send(Ok(Some(part))).await.map_err(|_| Interruption::CallerLeft)?;
     }
+    Ok(())
 }
 
 fn is_stream(headers: &HeaderMap) -> bool {

@@ -108,7 +108,7 @@ impl Store {
         self.writer.submit(Request::Operation, operation).await.map(downcast)
     }
 
-    /// Like [`Store::write_rows`], for a write that a running step waits for.
+    /// Like [`Store::write_rows`], for a write that a running step or a direct call waits for.
     pub(crate) async fn write_for_run<A: Send + 'static>(
         &self,
         name: &'static str,

@@ -71,13 +71,14 @@ impl Audit<'_> {
         self.store.write_rows("save_audit", 1, move |tx| Box::pin(save(tx, entry, payer))).await
     }
 
-    /// Like [`Self::save`], for several entries with distinct IDs, which no tenant's token has caused.
+    /// Like [`Self::save`], for several entries with distinct IDs, which no tenant's token has caused. Direct calls
+    /// wait for these, so they do not queue behind maintenance.
     ///
     /// # Errors
     ///
     /// As for [`Self::save`].
     pub async fn save_all(self, entries: Vec<AuditEntry>) -> Result<(), StoreError> {
-        self.store.write_rows("save_audit", entries.len(), move |tx| Box::pin(save_all(tx, entries))).await
+        self.store.write_for_run("save_audit", entries.len(), move |tx| Box::pin(save_all(tx, entries))).await
     }
 
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
