@@ -421,6 +421,17 @@ async fn strangers_that_wait_to_be_parked_hold_up_no_customer() {
 }
 
 #[tokio::test]
+async fn stranger_that_waits_for_a_stalled_store_is_refused_and_not_dropped() {
+    let options = IntakeOptions { deadline: Duration::from_secs(2), ..options() };
+    let hosts = Hosts::start_with(vec![route("hooks", "github", BATCHES)], options).await;
+    let stalled_writes = hosts.harness.intake.parking_unknown.try_acquire(None, UNKNOWN_EVENTS_MAX as u64).unwrap();
+    let reply = hosts.post("/in/hooks", "a", &batch(&[7])).await;
+    assert_eq!((reply.status, hosts.harness.intake.apps.dropped().len()), (503, 0));
+    drop(stalled_writes);
+    assert_eq!(hosts.send("a", &[7]).await, [0, 0, 1]);
+}
+
+#[tokio::test]
 async fn quiet_stranger_is_parked_ahead_of_a_flood() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
     let slots = &hosts.harness.intake.parking_unknown;
