@@ -45,6 +45,7 @@ use http::{Method, Request, Response, Uri};
 use http_body_util::Full;
 use jsonwebtoken::DecodingKey;
 use metrics::gauge;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -83,6 +84,8 @@ pub(super) struct Intake {
     parking: Arc<Semaphore>,
     /// Limits the events that are being parked for accounts that no tenant has connected. Those accounts take turns.
     pub(super) parking_unknown: Arc<FairSemaphore>,
+    /// When the store has last parked events. It tells a flood from a stalled store.
+    parked_at: Mutex<Option<Instant>>,
     /// Limits the writes that record for which accounts or body a signature was first used. It is separate, so that
     /// parking cannot delay them.
     claiming: Semaphore,
@@ -134,6 +137,7 @@ impl Intake {
             apps,
             parking: Arc::new(Semaphore::new(distribute::WRITES_MAX)),
             parking_unknown: FairSemaphore::strict(distribute::UNKNOWN_EVENTS_MAX),
+            parked_at: Mutex::default(),
             claiming: Semaphore::new(distribute::WRITES_MAX),
             unfinished: TaskTracker::new(),
             rejections,

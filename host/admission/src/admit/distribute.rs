@@ -15,8 +15,8 @@
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
 //! - A flood of events for unknown accounts cannot fail the request for the others. Those events come last, wait for
 //!   nothing that connected accounts need, and are dropped if they exceed their account's share of the room or of the
-//!   time to park them. The request still fails if the store does, or if an account that would be dropped turns out to
-//!   have just been connected.
+//!   time to park them. The request still fails if the store fails or stalls, or if an account that would be dropped
+//!   turns out to have just been connected.
 //! - The owner of an account is read after the request has arrived, so a stale cache cannot misdirect events.
 //! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed
 //!   over.
@@ -394,7 +394,7 @@ impl Intake {
         self.park(request, app, unplaced, slot).await
     }
 
-    /// Parks the events of unknown accounts, or drops them if their turn does not come in time.
+    /// Parks the events of unknown accounts, or drops them if a flood keeps their turn from coming in time.
     async fn park_unknown(
         &self,
         request: &AppRequest<'_>,
@@ -410,6 +410,10 @@ impl Intake {
         // The other half of the request's time is left for the commit.
         let deadline = request.deadline - self.options.deadline / 2;
         let Ok(slot) = timeout_at(deadline, self.parking_unknown.acquire(holder.as_ref(), weight)).await else {
+            let began_at = request.deadline - self.options.deadline;
+            if self.parked_at.lock().is_none_or(|parked_at| parked_at < began_at) {
+                return Err(Rejection::StoreBusy);
+            }
             self.apps.record_dropped(app, events);
             return Ok(ParkOutcome { dropped: events, ..ParkOutcome::default() });
         };
@@ -446,6 +450,7 @@ impl Intake {
         });
         let joined = timeout_at(request.deadline, task).await.map_err(|_| Rejection::CommitTimeout)?;
         let outcome = joined.map_err(|_| Rejection::StoreUnknown)?.map_err(|error| self.store_rejection(&error))?;
+        *self.parked_at.lock() = Some(env::instant());
         counter!(PARKING, "outcome" => "parked").increment(outcome.parked as u64);
         self.apps.record_dropped(app, outcome.dropped);
         counter!(PARKING, "outcome" => "refused").increment(outcome.refused as u64);
