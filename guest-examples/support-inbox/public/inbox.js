@@ -24,7 +24,7 @@ async function read(id, card) {
   const getUrl = async () => (await ask(`/summaries/${id}/feed`, {})).url;
   for await (const event of followRun(getUrl)) {
     if (event.type === "response") {
-      $(".summary", card).textContent = event.messages.map((chunk) => chunk.choices[0]?.delta.content).join("");
+      $(".summary", card).textContent = event.messages.map((chunk) => chunk.choices?.[0]?.delta.content).join("");
     } else if (event.type === "emit" && event.name === "thread") {
       $("h2", card).textContent = event.value.subject;
       $("small", card).textContent = `${event.value.mailbox}, ${event.value.new} new of ${event.value.total}`;
