@@ -146,7 +146,7 @@ pub struct SyncReport {
 /// The [progress](Context::progress) that a round sets after each execution. The numbers are those of the current pass.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncProgress {
-    /// Counts from 1. A round lists everything again, up to four times in all, if stored rows were missing.
+    /// Counts from 1. A round lists up to four times, if stored rows were missing or listed with a lower version.
     pub pass: u32,
     /// The number of pages that were listed.
     pub pages: u64,

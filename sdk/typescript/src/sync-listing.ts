@@ -7,7 +7,7 @@
 // the records' change feed gets nothing.
 //
 // While the seal holds, a batch that equals its summary goes straight to the table, which repairs rows that others have
-// changed. A round that finds nothing new thus reads no entry of a key, and writes nothing.
+// changed. A round that finds nothing new thus reads and writes no record of a key, and writes no summary.
 //
 // Consecutive batches share their steps as a *bundle*, if they are no larger than one batch may be, and have no key in
 // common. Each keeps its own summary, so the next round can bundle them differently.
@@ -17,7 +17,6 @@
 // missing. Otherwise the round marks the keys in the summaries, and sweeps the rest (see sync.ts).
 
 import type { Context } from "./context.js";
-import { StepError } from "./failure.js";
 import type { RecordWrite, StoredRecord } from "./records.js";
 import { type Batch, type Change, type Table, hasRoom, toBatches } from "./sync-table.js";
 import { codec, encodeJson } from "./text.js";
@@ -49,6 +48,8 @@ export interface ListingState {
   isUnchanged: boolean;
   /** Whether every usable copy has won, and no other run has changed the records. */
   maySeal: boolean;
+  /** Whether a copy has disputed an entry, which takes another pass to settle. */
+  hasDisputes?: boolean;
   /** The version of the revision that the listing has last read or written. */
   revision?: number;
 }
@@ -145,21 +146,6 @@ export class Listing<T, Row extends object> {
     if (maySeal) await this.#table.tryWrite([this.#table.revise(revision), { key: this.#table.seal, value: batches }]);
   }
 
-  /** Writes the entries of a summary's keys as they are, so that the round's sweep spares them. */
-  async mark({ keys }: Summary): Promise<void> {
-    const { records } = this.#ctx;
-    const entries = await records.getMany(keys.map((key) => this.#table.seen + key));
-    for (;;) {
-      try {
-        return void (await records.write(entries.values()));
-      } catch (error) {
-        if (!(error instanceof StepError && error.code === "conflict")) throw error;
-        // Another run has written or deleted these since the round began, so they need no mark.
-        for (const key of error.keys!) entries.delete(key);
-      }
-    }
-  }
-
   /** Returns whether a bundle's batches equal their summaries, and the seal holds. */
   async #matchSealed({ parts }: Bundle<Row>): Promise<boolean> {
     const state = this.#state;
@@ -180,7 +166,8 @@ export class Listing<T, Row extends object> {
     const state = this.#state;
     const found = await table.readEntries(changes, [...parts.map((part) => part.recordKey), table.revision]);
     this.#noteRevision(found);
-    const { winners, writes } = table.decide(changes, found, "revision");
+    const { winners, writes, hasDisputes } = table.decide(changes, found, "revision");
+    if (hasDisputes) state.hasDisputes = true;
     const won = winners.length < changes.length && new Set(winners);
     const summaries: RecordWrite[] = [];
     for (const { recordKey, digest, keys, changes } of parts) {

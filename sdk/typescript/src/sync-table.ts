@@ -9,6 +9,9 @@
 // - `sync:NAME/past/KEY` has those of a deletion that rounds no longer revisit. It stays, because a webhook can be
 //   arbitrarily late. It counts only for webhooks, and only while the key has no other entry.
 //
+// A round does not write the entry of a key that it finds unchanged. Instead, `sync:NAME/seen` has the start of the
+// last complete round, which has confirmed every row.
+//
 // Every change also writes the sync's *revision*, a record whose version shows in one read whether any key has changed.
 // It is `sync:NAME/seen/`, the entry of the empty key, which no row can have. An SDK that does not keep it up to date
 // therefore sweeps it away in its first round, and nothing relies on it afterwards.
@@ -46,7 +49,7 @@ const ROW_LEVELS_MAX = 100;
 /** How often one key is tried while other runs keep changing it. Each time, one of those has succeeded. */
 const ATTEMPTS_MAX = 100;
 /**
- * How long the provider's listing may lag behind its webhooks. If it still has a lower version after that, the provider
+ * How long the provider's listing may lag behind its webhooks. If it has only a lower version after that, the provider
  * itself has gone back to that version, so the listing wins.
  */
 const LISTING_LAG_MS_MAX = 15 * 60_000;
@@ -70,10 +73,11 @@ export interface Entry {
   /** A hash of the row of a key that exists. It shows whether the row has changed, without reading the row. */
   digest?: string;
   /**
-   * Set in a `gone` entry once a round has deleted the row from the table. Each round deletes the rows of the entries
-   * without it, in case the run that recorded the deletion failed before it reached the table. After a week, the entry
-   * moves to `past`.
+   * Set in a `seen` entry when a round lists a lower version. That may be a stale duplicate, so the round lists again.
+   * The stored version clears this if it is listed too. Otherwise the lower one wins when it comes up again.
    */
+  disputed?: boolean;
+  /** Set in a `gone` entry once a round has deleted the row from the table, and has counted that. */
   done?: boolean;
 }
 
@@ -82,7 +86,7 @@ export interface Change<Row> extends Entry {
   key: string;
   /** A round finds a key `listed` or `missing`. The other two come from webhooks. */
   kind: "listed" | "missing" | "edited" | "deleted";
-  /** Absent for a deletion. A listed record whose row is unusable has none either, but must still be marked as seen. */
+  /** Absent for a deletion. A listed record whose row is unusable has none either, but its key is not missing. */
   row?: Row;
   /** The row's JSON. Its `digest` is computed only when needed. */
   json?: Uint8Array;
@@ -112,6 +116,10 @@ export class Table<T, Row extends object> {
   readonly seen: string;
   readonly gone: string;
   readonly past: string;
+  /** The key of the record with the start of the last complete round. */
+  readonly confirmed: string;
+  /** The prefix of the marks of sync.ts. It shares the seal's name, because hosts know a sync's records by name. */
+  readonly marks: string;
   /** The key of the revision, and those of sync-listing.ts. */
   readonly revision: string;
   readonly seal: string;
@@ -127,6 +135,8 @@ export class Table<T, Row extends object> {
     this.seen = `sync:${definition.name}/seen/`;
     this.gone = `sync:${definition.name}/gone/`;
     this.past = `sync:${definition.name}/past/`;
+    this.confirmed = `sync:${definition.name}/seen`;
+    this.marks = `sync:${definition.name}/seal/`;
     this.revision = this.seen;
     this.seal = `sync:${definition.name}/seal`;
     this.summaries = `sync:${definition.name}/page/`;
@@ -169,9 +179,9 @@ export class Table<T, Row extends object> {
   /** Stores those of the changes that are not out of date in the records, and returns them. */
   async record(changes: Change<Row>[]): Promise<Change<Row>[]> {
     const ofWebhooks = changes.filter(({ kind }) => kind === "edited" || kind === "deleted");
-    const pastKeys = ofWebhooks.map(({ key }) => this.past + key);
+    const others = ofWebhooks.flatMap(({ key }) => [this.past + key, this.confirmed]);
     for (let attempt = 0; attempt < ATTEMPTS_MAX; attempt++) {
-      const { winners, writes } = this.decide(changes, await this.readEntries(changes, pastKeys), "entries");
+      const { winners, writes } = this.decide(changes, await this.readEntries(changes, others), "entries");
       if (writes.length === 0 || (await this.tryWrite([...writes, this.revise()]))) return winners;
       if (changes.length > 1) {
         // Split the batch, so that a key that changes all the time does not hold up the others.
@@ -186,21 +196,25 @@ export class Table<T, Row extends object> {
   decide(changes: Change<Row>[], entries: Map<string, StoredRecord<Entry>>, guard: Guard) {
     const winners: Change<Row>[] = [];
     const writes: RecordWrite[] = [];
+    const confirmedAt = entries.get(this.confirmed)?.value.at ?? 0;
+    let hasDisputes = false;
     for (const change of changes) {
       const { key, kind, row, version, at } = change;
       const seen = entries.get(this.seen + key);
       const gone = entries.get(this.gone + key);
       const deletion = (gone ?? (seen || kind === "listed" ? undefined : entries.get(this.past + key)))?.value;
       let entry: Entry;
-      if (!wins(change, seen?.value, deletion)) {
-        if (kind !== "listed" || seen || gone) continue;
-        // The provider still has the key. Without an entry, the round would take its row for missing.
-        entry = { at: 0 };
+      if (seen && !gone && repeats(change, seen.value)) {
+        // The run that recorded this copy may have failed before it reached the table.
+        winners.push(change);
+        continue;
+      } else if (!wins(change, seen?.value, deletion, confirmedAt)) {
+        if (!seen || !disputes(change, seen.value)) continue;
+        hasDisputes = true;
+        entry = { ...seen.value, disputed: true };
       } else if (row) {
         winners.push(change);
         entry = { version, at, digest: digestOf(change) };
-        const isKnown = seen && !gone && seen.value.digest === entry.digest && seen.value.version === version;
-        if (kind === "listed" && isKnown) continue;
         writes.push({ key: this.rows + key, value: row });
       } else {
         winners.push(change);
@@ -214,7 +228,7 @@ export class Table<T, Row extends object> {
       writes.push({ key: this.seen + key, value: entry, version: seen?.version ?? 0 });
       if (gone || guard === "entries") writes.push({ key: this.gone + key, delete: true, version: gone?.version ?? 0 });
     }
-    return { winners, writes };
+    return { winners, writes, hasDisputes };
   }
 
   /** Returns the write of the revision, which is conditional if it has a `version`. */
@@ -287,7 +301,7 @@ export class Table<T, Row extends object> {
         const found = await this.#ctx.records.getMany<any>([this.rows + key, this.seen + key, this.gone + key]);
         const stored = found.get(this.rows + key);
         const entry = found.get(this.seen + key);
-        // Without any record, the key has been cleared. A row without an entry has only been missed by a round.
+        // Without any record, the key has been cleared. An earlier SDK may have left a row without an entry.
         if (!stored) targets.push({ key });
         else if (entry) targets.push({ key, row: stored.value, digest: entry.value.digest });
       }
@@ -307,11 +321,11 @@ export class Table<T, Row extends object> {
 /**
  * Decides whether a change is newer than what is known about its key.
  *
- * A key is `missing` because it had no entry. If it has one now, another run has saved or deleted it since, which is
- * newer than the round's listing. Where versions cannot decide, a listing wins only if its round began after the stored
- * change, because its pages may come from a snapshot of that moment.
+ * Where versions cannot decide, a listing wins only if its round began after the stored change, because its pages may
+ * come from a snapshot of that moment. `confirmedAt` is the start of the last complete round.
  */
-function wins({ kind, row, version, at }: Change<unknown>, seen?: Entry, gone?: Entry): boolean {
+function wins(change: Change<unknown>, seen: Entry | undefined, gone: Entry | undefined, confirmedAt: number): boolean {
+  const { kind, row, version, at } = change;
   // A listed record whose row is unusable must not replace the stored row.
   if (kind === "listed" && !row) return false;
   const known = seen ?? gone;
@@ -319,17 +333,27 @@ function wins({ kind, row, version, at }: Change<unknown>, seen?: Entry, gone?: 
   const order = compare(version, known.version);
   switch (kind) {
     case "missing":
-      return false;
+      return !gone && at >= known.at;
     case "deleted":
       return order >= 0;
     case "edited":
       // At equal versions, a deletion stands, and otherwise the later change wins.
-      return order > 0 || (order === 0 && !gone && at >= known.at);
+      return order > 0 || (order === 0 && !gone && at >= Math.max(known.at, confirmedAt));
     case "listed":
       if (order > 0) return true;
-      // A listing with a lower version is probably stale, unless the stored change is old.
-      return order === 0 || gone ? at >= known.at : at - LISTING_LAG_MS_MAX >= known.at;
+      return order === 0 || gone ? at >= known.at : known.disputed === true;
   }
+}
+
+/** Returns whether a round lists the stored copy, whose entry can then stay as it is. */
+function repeats(change: Change<unknown>, seen: Entry): boolean {
+  const { kind, row, version } = change;
+  return kind === "listed" && !!row && !seen.disputed && seen.version === version && seen.digest === digestOf(change);
+}
+
+/** Returns whether a round lists a lower version, although it has had time to catch up with the stored one. */
+function disputes({ kind, row, version, at }: Change<unknown>, seen: Entry): boolean {
+  return kind === "listed" && !!row && compare(version, seen.version) < 0 && at - LISTING_LAG_MS_MAX >= seen.at;
 }
 
 /** A repeated deletion must not weaken the first. One without a version blocks every later webhook, so it stays so. */

@@ -4,10 +4,10 @@
 // of everything else. Each execution of its flow deals with a few pages, and passes its `Position` to the next.
 //
 // After its first *pass* over all pages, a round usually knows that no row has been deleted (see sync-listing.ts).
-// Otherwise it finds out which by mark and sweep. It writes the `seen` *entry* of each listed key, a record in the
-// host's key-value store (see sync-table.ts), and has the host delete the entries that nobody has written since the
-// round began. A row without one is *missing*. Pages can shift while they are read, so missing rows are deleted only
-// once another pass has found none of them.
+// Otherwise it finds out which by mark and sweep. It writes a *mark* for each listed key, a record in the host's
+// key-value store, and has the host delete the marks of earlier rounds. A row without one is *missing*, unless its
+// webhook arrived after the round began. Pages can shift while they are read, so missing rows are deleted only once
+// another pass has found none of them.
 //
 // Two passes also agree if the provider is at fault, so a mass deletion needs a confirmation. That is the input of a
 // later round, because one that waited for it would hold back all others, and then act on an old listing.
@@ -109,7 +109,7 @@ export interface SyncReport {
 
 /** The progress that a round sets after each execution. The numbers are those of the current pass. */
 export interface SyncProgress {
-  /** Counts from 1. A round lists everything again, up to four times in all, if stored rows were missing. */
+  /** Counts from 1. A round lists up to four times, if stored rows were missing or listed with a lower version. */
   pass: number;
   /** The number of pages that were listed. */
   pages: number;
@@ -175,13 +175,15 @@ interface Pass {
 
 /** The state of a round, which each execution passes to the next. */
 interface Position {
-  /** The host's mark for the start of the round. Its sweep spares the records that have been written since. */
+  /** The host's number for the round. Its sweep spares the records that have been written since it began. */
   round: number;
+  /** Absent if an SDK without marks began the round. That round starts again, or all its rows would be missing. */
+  usesMarks?: boolean;
   /** When the round began. All of its changes get this time, by which they are ordered with those of webhooks. */
   at: number;
   /**
-   * Lists pages, compares their keys with those of the rows, sweeps the entries of the others, counts the missing rows,
-   * records that those are gone, and deletes all rows that are gone.
+   * Lists pages, compares their keys with those of the rows, marks the listed keys and sweeps the other marks, counts
+   * the missing rows, records that those are gone, and deletes all rows that are gone.
    */
   phase: "list" | "compare" | "sweep" | "count" | "mark" | "delete" | "end";
   /** The last key that a phase after `list` has dealt with. */
@@ -207,7 +209,7 @@ export function sync<T, Row extends object = object, Cursor = unknown>(
   return {
     async round(ctx) {
       const input = readInput(ctx);
-      const position = input.sync ?? (await beginRound(ctx));
+      const position = input.sync?.usesMarks ? input.sync : await beginRound(ctx);
       const confirmed = typeof input.confirm_deletions === "number" ? input.confirm_deletions : 0;
       await new Round(ctx, definition, position).advance(confirmed);
       ctx.progress(progressOf(position));
@@ -275,7 +277,8 @@ async function beginRound(ctx: Context): Promise<Position> {
   const round = await ctx.records.beginRound();
   const listing = { batches: 0, checksum: 0, isUnchanged: true, maySeal: true };
   // A webhook of the same millisecond counts as later.
-  return { round, at: Date.now() - 1, phase: "list", pass: { ...newPass(), listing }, passes: 1, report: newReport() };
+  const at = Date.now() - 1;
+  return { round, usesMarks: true, at, phase: "list", pass: { ...newPass(), listing }, passes: 1, report: newReport() };
 }
 
 const newPass = (): Pass => ({ pages: 0, listed: 0, stalled: 0, found: 0, missing: 0 });
@@ -353,7 +356,7 @@ class Round<T, Row extends object> {
     if (this.#table.skipped.some(({ key }) => !key)) position.hasKeyless = true;
     if (hasNext) return;
     if (await this.#listing.finish()) this.#keepRows();
-    else position.phase = position.passes === 1 ? "compare" : "count";
+    else position.phase = position.passes === 1 && !position.pass.listing!.hasDisputes ? "compare" : "sweep";
   }
 
   /** Returns whether this execution has room for another page. Its output and its log have limits too. */
@@ -398,16 +401,15 @@ class Round<T, Row extends object> {
     this.#keepRows();
   }
 
-  /** Marks the keys of the next summaries, and after the last ones sweeps the other keys' entries. */
+  /** Marks the keys of the next summaries, and after the last ones sweeps the marks of earlier rounds. */
   async #sweep(): Promise<void> {
     const { records } = this.#ctx;
     const position = this.#position;
+    const { marks } = this.#table;
     const summaries = await this.#nextRecords<Summary>(this.#table.summaries, MARKED_SUMMARIES_MAX);
-    for (const { value } of summaries) await this.#listing.mark(value);
+    for (const { value } of summaries) await records.write(value.keys.map((key) => ({ key: marks + key, value: 0 })));
     if (position.after !== undefined) return;
-    await records.write([this.#table.revise()]);
-    // This removes only entries. The rows without one are the missing ones, even if this round goes no further.
-    await records.sweep(this.#table.seen, position.round, { confirmDeletions: Infinity });
+    await records.sweep(marks, position.round, { confirmDeletions: Infinity });
     position.phase = "count";
   }
 
@@ -436,7 +438,8 @@ class Round<T, Row extends object> {
     const isLast = position.passes >= PASSES_MAX;
     // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last pass
     // does without that, because the provider's total may count the duplicates.
-    const isAgreed = isWhole(pass) && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
+    const hasAll = isWhole(pass) && (pass.found >= (pass.total ?? 0) || isLast);
+    const isAgreed = hasAll && pass.missing > 0 && pass.missing === position.missing;
     if (isAgreed && (position.hasKeyless || isMassDeletion(pass)) && pass.missing > confirmed) {
       position.report.complete = false;
       position.report.unconfirmed = pass.missing;
@@ -446,7 +449,7 @@ class Round<T, Row extends object> {
       position.phase = "delete";
     } else if (isAgreed) {
       position.phase = "mark";
-    } else if (pass.missing === 0 || isLast) {
+    } else if ((pass.missing === 0 && !pass.listing!.hasDisputes) || isLast) {
       this.#keepRows();
     } else {
       position.missing = isWhole(pass) ? pass.missing : undefined;
@@ -466,36 +469,41 @@ class Round<T, Row extends object> {
   }
 
   /**
-   * Deletes the table's rows for the next page of `gone` entries. That includes those of webhooks, whose runs may have
-   * failed before they reached the table. `done` keeps later rounds from repeating it.
+   * Deletes the table's rows for the next page of `gone` entries. Every round does so, because the run that recorded a
+   * deletion may have failed before it reached the table, and a delayed statement may have saved the row again.
    */
   async #delete(): Promise<void> {
     const position = this.#position;
-    const { gone, past } = this.#table;
+    const { gone, past, marks, confirmed } = this.#table;
     const isExpired = ({ at }: Entry) => at + DELETION_LIFETIME_MS < position.at;
-    // The row of an expired entry is deleted once more, in case a run has saved it and was cancelled before it could
-    // notice the deletion.
-    const due = (await this.#nextRecords<Entry>(gone)).filter(({ value }) => !value.done || isExpired(value));
-    const refused = await this.#table.write(due.map(({ key }) => ({ key: key.slice(gone.length) })));
+    const entries = await this.#nextRecords<Entry>(gone);
+    const refused = await this.#table.write(entries.map(({ key }) => ({ key: key.slice(gone.length) })));
     const writes: RecordWrite[] = [];
-    for (const { key, value, version } of due) {
-      if (refused.has(key.slice(gone.length))) continue;
-      if (!value.done) position.report.deleted += 1;
+    for (const { key, value, version } of entries) {
+      const rowKey = key.slice(gone.length);
+      if (refused.has(rowKey)) continue;
       const done = { ...value, done: true };
-      if (!isExpired(value)) writes.push({ key, version, value: done });
-      else writes.push({ key, version, delete: true }, { key: past + key.slice(gone.length), value: done });
+      if (isExpired(value)) writes.push({ key, version, delete: true }, { key: past + rowKey, value: done });
+      else if (!value.done) writes.push({ key, version, value: done });
+      if (value.done) continue;
+      position.report.deleted += 1;
+      writes.push({ key: marks + rowKey, delete: true });
     }
-    // After a conflict, the next round repeats these deletions.
+    // After a conflict, the next round counts these deletions again.
     await this.#table.tryWrite(writes);
-    if (position.after === undefined) position.phase = "end";
+    if (position.after !== undefined) return;
+    if (position.report.complete) await this.#ctx.records.put(confirmed, { at: position.at });
+    position.phase = "end";
   }
 
-  /** Looks through the next page of rows for those that have no entry. */
+  /** Looks through the next page of rows for those that the round has not listed, and no later webhook has saved. */
   async #findMissing(): Promise<{ found: number; missing: string[] }> {
-    const { seen } = this.#table;
+    const { seen, marks } = this.#table;
     const keys = await this.#nextKeys(BATCH_KEYS_MAX);
-    const entries = await this.#ctx.records.getMany(keys.map((key) => seen + key));
-    return { found: entries.size, missing: keys.filter((key) => !entries.has(seen + key)) };
+    const found = await this.#ctx.records.getMany<Entry>(keys.flatMap((key) => [marks + key, seen + key]));
+    const isNewer = (key: string) => (found.get(seen + key)?.value.at ?? 0) > this.#position.at;
+    const missing = keys.filter((key) => !found.has(marks + key) && !isNewer(key));
+    return { found: keys.length - missing.length, missing };
   }
 
   async #nextKeys(limit: number): Promise<string[]> {

@@ -43,7 +43,7 @@ async fn delete_page<S: PagedSync>(table: &Table<'_, S>, prefix: &str) -> Result
     }
     let record_keys = Vec::from_iter(keys.iter().map(|key| table.record_keys(key)));
     if prefix == table.rows {
-        let entry = Entry::deleted_at(table.ctx.event().received_at.as_millis());
+        let entry = Entry::at(table.ctx.event().received_at.as_millis());
         let writes = record_keys.iter().flat_map(|[row, seen, gone]| {
             [records.delete(row.as_str()), records.delete(seen.as_str()), records.put(gone.as_str(), &entry)]
         });

@@ -6,7 +6,7 @@
 //! Neither changes its bytes for that, so the records' change feed gets nothing.
 //!
 //! While the seal holds, a batch that equals its summary goes straight to the table, which repairs rows that others
-//! have changed. A round that finds nothing new thus reads no entry of a key, and writes nothing.
+//! have changed. A round that finds nothing new thus reads and writes no record of a key, and writes no summary.
 //!
 //! After any other listing, the round compares the [`Checksum`] of the listed keys with that of the stored rows. If the
 //! two are equal, no row is missing. Otherwise the round marks the keys in the summaries, and sweeps the rest.
@@ -15,11 +15,10 @@ use std::collections::BTreeSet;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use super::PagedSync;
-use super::table::{Batch, Change, Entry, Found, Guard, Table, Target, fingerprint, hash, into_targets};
-use crate::{Failure, Record, StepErrorKind};
+use super::table::{Batch, Change, Decision, Entry, Found, Guard, Table, Target, fingerprint, hash, into_targets};
+use crate::Failure;
 
 /// A sum of the hashes of keys, which does not depend on their order.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +42,7 @@ impl Checksum {
 pub(super) struct Summary {
     /// A hash of the batch's keys, versions and rows.
     digest: String,
-    keys: Vec<String>,
+    pub(super) keys: Vec<String>,
     /// The checksum of those of the keys that have a row.
     checksum: Checksum,
 }
@@ -91,6 +90,9 @@ pub(super) struct Listing {
     is_unchanged: bool,
     /// Whether every usable copy has won, and no other run has changed the records.
     may_seal: bool,
+    /// Whether a copy has disputed an entry, which takes another pass to settle.
+    #[serde(default)]
+    pub(super) has_disputes: bool,
     /// The version of the revision that the listing has last read or written.
     revision: Option<u64>,
 }
@@ -194,7 +196,8 @@ impl Listing {
         let others = [summary_keys.as_slice(), &[table.revision_key().to_owned()]].concat();
         let found = table.read_entries(changes.iter().map(|change| change.key.as_str()), others).await?;
         let revision = self.note_revision(table, &found);
-        let (won, mut writes) = table.decide(&changes, &found, Guard::Revision)?;
+        let Decision { won, mut writes, has_disputes } = table.decide(&changes, &found, Guard::Revision)?;
+        self.has_disputes |= has_disputes;
 
         let mut summaries = Vec::new();
         let mut rest = changes.iter().zip(&won);
@@ -233,31 +236,6 @@ impl Listing {
         let version = found.version(table.revision_key());
         self.may_seal &= self.revision.replace(version).is_none_or(|known| known == version);
         version
-    }
-}
-
-impl Summary {
-    /// Writes the entries of the keys as they are, so that the round's sweep spares them.
-    pub(super) async fn mark<S: PagedSync>(&self, table: &Table<'_, S>) -> Result<(), Failure> {
-        #[derive(Deserialize)]
-        struct Conflicts {
-            conflicts: BTreeSet<String>,
-        }
-
-        let records = table.ctx.records();
-        let entry_keys = Vec::from_iter(self.keys.iter().map(|key| table.seen_key(key)));
-        let mut entries: Vec<Record<Box<RawValue>>> = records.get_many(entry_keys).await?;
-        while !entries.is_empty() {
-            let writes = entries.iter().map(|it| records.put(it.key.as_str(), &it.value).if_version(it.version));
-            let response = match records.write(writes).await {
-                Err(Failure::Step { kind: StepErrorKind::Conflict, response: Some(response), .. }) => response,
-                result => return result.map(drop),
-            };
-            // Another run has written or deleted these since the round began, so they need no mark.
-            let Conflicts { conflicts } = response.json()?;
-            entries.retain(|entry| !conflicts.contains(&entry.key));
-        }
-        Ok(())
     }
 }
 

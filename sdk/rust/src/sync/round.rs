@@ -4,9 +4,9 @@
 //! the next with `continue_as`. A *pass* is one listing of all pages.
 //!
 //! After its first pass, a round usually knows that no row has been deleted (see `listing.rs`). Otherwise it finds out
-//! which by mark and sweep. It writes the `seen` *entry* of each listed key, a record in the host's key-value store (see
-//! `table.rs`), and has the host delete the entries that nobody has written since the round began. A row without one is
-//! *missing*. Pages can shift while they are read, so missing rows are deleted only once another pass has found none of
+//! which by mark and sweep. It writes a *mark* for each listed key, a record in the host's key-value store, and has the
+//! host delete the marks of earlier rounds. A row without one is *missing*, unless its webhook arrived after the round
+//! began. Pages can shift while they are read, so missing rows are deleted only once another pass has found none of
 //! them.
 
 use std::collections::BTreeSet;
@@ -56,8 +56,11 @@ struct Input<C> {
 /// The state of a round, which each execution passes to the next.
 #[derive(Serialize, Deserialize)]
 struct Position<C> {
-    /// The host's mark for the start of the round. Its sweep spares the records that have been written since.
+    /// The host's number for the round. Its sweep spares the records that have been written since it began.
     round: Round,
+    /// `false` if an SDK without marks began the round. That round starts again, or all its rows would be missing.
+    #[serde(default)]
+    uses_marks: bool,
     /// When the round began, in milliseconds since the Unix epoch. All of its changes get this time.
     at: i64,
     phase: Phase,
@@ -81,7 +84,7 @@ enum Phase {
     List,
     /// Compares the listed keys with those of the rows.
     Compare,
-    /// Removes the entries of the keys that were not listed.
+    /// Marks the listed keys, and removes the marks of earlier rounds.
     Sweep,
     /// Counts the missing rows.
     Count,
@@ -105,9 +108,9 @@ struct Pass {
     stalled: u32,
     /// The fingerprint of an earlier cursor. If that cursor comes up again, the pages form a cycle.
     landmark: Option<String>,
-    /// How many of the stored rows have a `seen` entry.
+    /// How many of the stored rows the round has seen.
     found: u64,
-    /// How many have none.
+    /// How many are missing.
     missing: u64,
     #[serde(default)]
     listing: Listing,
@@ -124,8 +127,8 @@ pub(super) async fn run<S: PagedSync>(mut table: Table<'_, S>) -> Result<(), Fai
     let input: Option<Input<S::Cursor>> = if ctx.event().body.is_empty() { None } else { ctx.event().json()? };
     let Input { sync, rest } = input.unwrap_or_else(|| Input { sync: None, rest: Map::new() });
     let mut position = match sync {
-        Some(position) => position,
-        None => Position::begin(ctx).await?,
+        Some(position) if position.uses_marks => position,
+        _ => Position::begin(ctx).await?,
     };
     let confirmed = rest.get("confirm_deletions").and_then(Value::as_u64).unwrap_or(0);
     match position.phase {
@@ -173,6 +176,7 @@ impl<C: Serialize> Position<C> {
     async fn begin(ctx: &Context) -> Result<Self, Failure> {
         Ok(Self {
             round: ctx.records().begin_round().await?,
+            uses_marks: true,
             // A webhook of the same millisecond counts as later.
             at: clock::now().as_millis() - 1,
             phase: Phase::List,
@@ -201,7 +205,8 @@ impl<C: Serialize> Position<C> {
         if self.pass.listing.finish(table).await? {
             self.keep_rows();
         } else {
-            self.phase = if self.passes == 1 { Phase::Compare } else { Phase::Count };
+            self.phase =
+                if self.passes == 1 && !self.pass.listing.has_disputes { Phase::Compare } else { Phase::Sweep };
         }
         Ok(())
     }
@@ -279,15 +284,14 @@ impl<C: Serialize> Position<C> {
         Ok(())
     }
 
-    /// Marks the keys of the next summaries, and after the last ones sweeps the other keys' entries.
+    /// Marks the keys of the next summaries, and after the last ones sweeps the marks of earlier rounds.
     async fn sweep<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(), Failure> {
+        let records = table.ctx.records();
         for summary in self.next_records::<Summary>(table.ctx, &table.summaries, MARKED_SUMMARIES_MAX).await? {
-            summary.value.mark(table).await?;
+            records.write(summary.value.keys.iter().map(|key| records.put(table.mark_key(key), &0))).await?;
         }
         if self.after.is_none() {
-            table.revise().await?;
-            // This removes only entries. A row stays missing until a later pass, round or webhook writes its entry again.
-            table.ctx.records().sweep(table.seen.as_str(), self.round).confirm_deletions(u64::MAX).finish().await?;
+            records.sweep(table.marks.as_str(), self.round).confirm_deletions(u64::MAX).finish().await?;
             self.phase = Phase::Count;
         }
         Ok(())
@@ -318,7 +322,8 @@ impl<C: Serialize> Position<C> {
         let is_last = self.passes >= PASSES_MAX;
         // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last
         // pass does without that, because the provider's total may count the duplicates.
-        let is_agreed = is_whole && self.missing == Some(missing) && (found >= total.unwrap_or(0) || is_last);
+        let has_all = is_whole && (found >= total.unwrap_or(0) || is_last);
+        let is_agreed = has_all && missing > 0 && self.missing == Some(missing);
         if is_agreed && (self.has_keyless || is_mass_deletion(found, missing)) && missing > confirmed {
             self.report.unconfirmed = Some(missing);
             let input = format!(r#"{{"confirm_deletions": {missing}}}"#);
@@ -330,7 +335,7 @@ impl<C: Serialize> Position<C> {
         } else if is_agreed {
             self.report.complete = true;
             self.phase = Phase::Mark;
-        } else if missing == 0 || is_last {
+        } else if (missing == 0 && !self.pass.listing.has_disputes) || is_last {
             self.keep_rows();
         } else {
             // Begin another pass. It saves every row again, so the report starts afresh.
@@ -354,54 +359,60 @@ impl<C: Serialize> Position<C> {
         Ok(())
     }
 
-    /// Deletes the table's rows for the next page of `gone` entries, which record deletions. That includes those of
-    /// webhooks, whose runs may have failed before they reached the table. `done` keeps later rounds from repeating it.
+    /// Deletes the table's rows for the next page of `gone` entries, which record deletions. Every round does so,
+    /// because the run that recorded one may have failed before it reached the table, and a delayed statement may have
+    /// saved the row again.
     async fn delete<S: PagedSync>(&mut self, table: &mut Table<'_, S>) -> Result<(), Failure> {
         let ctx = table.ctx;
         let prefix_bytes = table.gone.len();
         let expired_before = self.at - DELETION_LIFETIME_MS;
-        let mut due: Vec<Record<Entry>> = self.next_records(ctx, &table.gone, BATCH_KEYS_MAX).await?;
-        // The row of an expired entry is deleted once more, in case a run has saved it and was cancelled before it
-        // could notice the deletion.
-        due.retain(|record| !record.value.done || record.value.at < expired_before);
-        let targets = due.iter().map(|record| Target { key: record.key[prefix_bytes..].to_owned(), row: None });
+        let entries: Vec<Record<Entry>> = self.next_records(ctx, &table.gone, BATCH_KEYS_MAX).await?;
+        let targets = entries.iter().map(|record| Target { key: record.key[prefix_bytes..].to_owned(), row: None });
         let refused = table.write(targets.collect(), None).await?;
+        let records = ctx.records();
         let mut writes = Vec::new();
-        for Record { key, version, value: mut entry } in due {
-            if refused.contains(&key[prefix_bytes..]) {
+        for Record { key, version, value: mut entry } in entries {
+            let row_key = &key[prefix_bytes..];
+            if refused.contains(row_key) {
                 continue;
             }
-            self.report.deleted += u64::from(!entry.done);
-            entry.done = true;
-            let write = if entry.at < expired_before {
-                writes.push(ctx.records().put(table.past_key(&key[prefix_bytes..]), &entry));
-                ctx.records().delete(key)
-            } else {
-                ctx.records().put(key, &entry)
-            };
-            writes.push(write.if_version(version));
+            let was_done = mem::replace(&mut entry.done, true);
+            if entry.at < expired_before {
+                writes.push(records.delete(key.as_str()).if_version(version));
+                writes.push(records.put(table.past_key(row_key), &entry));
+            } else if !was_done {
+                writes.push(records.put(key.as_str(), &entry).if_version(version));
+            }
+            if !was_done {
+                self.report.deleted += 1;
+                writes.push(records.delete(table.mark_key(row_key)));
+            }
         }
-        // After a conflict, the next round repeats these deletions.
+        // After a conflict, the next round counts these deletions again.
         table.try_write(writes).await?;
         if self.after.is_none() {
+            if self.report.complete {
+                records.put(table.confirmed.as_str(), &Entry::at(self.at)).await?;
+            }
             self.phase = Phase::End;
         }
         Ok(())
     }
 
-    /// Looks through the next page of rows. Returns how many have an entry, and the keys of the others.
+    /// Looks through the next page of rows. Returns how many the round has listed or a later webhook has saved, and the
+    /// keys of the others.
     async fn find_missing<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(u64, Vec<String>), Failure> {
         let rows: Vec<Record<IgnoredAny>> = self.next_records(table.ctx, &table.rows, BATCH_KEYS_MAX).await?;
-        if rows.is_empty() {
-            return Ok((0, Vec::new()));
+        let keys = rows.iter().map(|row| &row.key[table.rows.len()..]);
+        let found =
+            table.get(keys.clone().flat_map(|key| [table.mark_key(key), table.seen_key(key)]).collect()).await?;
+        let mut missing = Vec::new();
+        for key in keys.filter(|key| found.version(&table.mark_key(key)) == 0) {
+            if found.value::<Entry>(&table.seen_key(key))?.is_none_or(|seen| seen.at <= self.at) {
+                missing.push(key.to_owned());
+            }
         }
-        let mut keys = BTreeSet::from_iter(rows.iter().map(|row| &row.key[table.rows.len()..]));
-        let entry_keys = Vec::from_iter(keys.iter().map(|key| table.seen_key(key)));
-        let entries: Vec<Record<IgnoredAny>> = table.ctx.records().get_many(entry_keys).await?;
-        for entry in &entries {
-            keys.remove(&entry.key[table.seen.len()..]);
-        }
-        Ok((entries.len() as u64, keys.into_iter().map(str::to_owned).collect()))
+        Ok(((rows.len() - missing.len()) as u64, missing))
     }
 
     /// Returns the next page of records under `prefix`. After the last page, `self.after` is `None`.

@@ -10,6 +10,9 @@
 //! - `sync:NAME/past/KEY` has those of a deletion that rounds no longer revisit. It stays, because a webhook can be
 //!   arbitrarily late. It counts only for webhooks, and only while the key has no other entry.
 //!
+//! A round does not write the entry of a key that it finds unchanged. Instead, `sync:NAME/seen` has the start of the
+//! last complete round, which has confirmed every row.
+//!
 //! Every change also writes the sync's *revision*, a record whose version shows in one read whether any key has changed.
 //! It is `sync:NAME/seen/`, the entry of the empty key, which no row can have. An SDK that does not keep it up to date
 //! therefore sweeps it away in its first round, and nothing relies on it afterwards.
@@ -45,7 +48,7 @@ const ROW_LEVELS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 64;
 /// How often one key is tried while other runs keep changing it. Each time, one of those has succeeded.
 const ATTEMPTS_MAX: usize = 100;
-/// How long the provider's listing may lag behind its webhooks. If it still has a lower version after that, the
+/// How long the provider's listing may lag behind its webhooks. If it has only a lower version after that, the
 /// provider itself has gone back to that version, so the listing wins.
 const LISTING_LAG_MS_MAX: i64 = 15 * 60_000;
 /// The SQLSTATE of a call whose parameters are not those of its statement. No record is to blame for that.
@@ -64,20 +67,22 @@ pub(super) struct Entry {
     /// A hash of the row of a key that exists. It shows whether the row has changed, without reading the row.
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
-    /// Set in a `gone` entry once a round has deleted the row from the table. Each round deletes the rows of the
-    /// entries without it, in case the run that recorded the deletion failed before it reached the table. After a
-    /// week, the entry moves to `past`.
+    /// Set in a `seen` entry when a round lists a lower version. That may be a stale duplicate, so the round lists
+    /// again. The stored version clears this if it is listed too. Otherwise the lower one wins when it comes up again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    disputed: bool,
+    /// Set in a `gone` entry once a round has deleted the row from the table, and has counted that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) done: bool,
 }
 
 impl Entry {
-    /// Returns the entry of a deletion without a version.
-    pub(super) fn deleted_at(at: i64) -> Self {
+    /// Returns an entry that has only a time.
+    pub(super) fn at(at: i64) -> Self {
         Self { at, ..Self::default() }
     }
 
-    /// Returns `false` for the entry of a key that has only been listed with unusable rows.
+    /// Returns `false` for the entry that an earlier SDK gave a key that was only listed with unusable rows.
     pub(super) fn has_row(&self) -> bool {
         self.digest.is_some()
     }
@@ -156,6 +161,15 @@ pub(super) enum Guard {
     Revision,
 }
 
+/// What becomes of a batch of changes.
+pub(super) struct Decision<'a> {
+    /// For each change, whether the table must follow it.
+    pub(super) won: Vec<bool>,
+    pub(super) writes: Vec<WriteRecords<'a>>,
+    /// Whether one of the writes sets [`Entry::disputed`].
+    pub(super) has_disputes: bool,
+}
+
 /// Records of any kind that one step has read, by key.
 pub(super) struct Found(BTreeMap<String, Record<Box<RawValue>>>);
 
@@ -179,6 +193,10 @@ pub(super) struct Table<'a, S> {
     pub(super) seen: String,
     pub(super) gone: String,
     past: String,
+    /// The key of the record with the start of the last complete round.
+    pub(super) confirmed: String,
+    /// The prefix of the marks of `round.rs`. It shares the seal's name, because hosts know a sync's records by name.
+    pub(super) marks: String,
     /// The key of the seal and the prefix of the summaries, which `listing.rs` explains.
     pub(super) seal: String,
     pub(super) summaries: String,
@@ -192,9 +210,10 @@ impl<'a, S: PagedSync> Table<'a, S> {
         if !is_plain || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             return Err(Failure::reject("the name of a sync must have 1 to 64 letters, digits, `_` and `-`"));
         }
-        let [seen, gone, past, seal, summaries] =
-            ["seen/", "gone/", "past/", "seal", "page/"].map(|kind| format!("sync:{name}/{kind}"));
-        Ok(Self { ctx, definition, rows: format!("{name}/"), seen, gone, past, seal, summaries, skipped: Vec::new() })
+        let [seen, gone, past, confirmed, marks, seal, summaries] =
+            ["seen/", "gone/", "past/", "seen", "seal/", "seal", "page/"].map(|kind| format!("sync:{name}/{kind}"));
+        let rows = format!("{name}/");
+        Ok(Self { ctx, definition, rows, seen, gone, past, confirmed, marks, seal, summaries, skipped: Vec::new() })
     }
 
     /// Returns the key, or reports why it is unusable.
@@ -217,7 +236,7 @@ impl<'a, S: PagedSync> Table<'a, S> {
             Ok(row) => Some(Change { key, kind, version, at, row: Some(row) }),
             Err(failure) => {
                 self.skip(Some(&key), &failure.to_string());
-                // A listed key must still be marked as seen, or the round would delete its stored row.
+                // A listed key must still be marked, or the round would delete its stored row.
                 (kind == Kind::Listed).then_some(Change { key, kind, version, at, row: None })
             }
         }
@@ -249,9 +268,9 @@ impl<'a, S: PagedSync> Table<'a, S> {
     /// Returns which changes are stored, or `None` if another run has changed one of the entries meanwhile.
     async fn try_record(&self, changes: &[Change<S::Row>]) -> Result<Option<Vec<bool>>, Failure> {
         let of_webhooks = changes.iter().filter(|change| matches!(change.kind, Kind::Edited | Kind::Deleted));
-        let past_keys = Vec::from_iter(of_webhooks.map(|change| self.past_key(&change.key)));
-        let found = self.read_entries(changes.iter().map(|change| change.key.as_str()), past_keys).await?;
-        let (won, mut writes) = self.decide(changes, &found, Guard::Entries)?;
+        let others = Vec::from_iter(of_webhooks.flat_map(|it| [self.past_key(&it.key), self.confirmed.clone()]));
+        let found = self.read_entries(changes.iter().map(|change| change.key.as_str()), others).await?;
+        let Decision { won, mut writes, .. } = self.decide(changes, &found, Guard::Entries)?;
         if !writes.is_empty() {
             writes.push(self.revise());
         }
@@ -264,8 +283,10 @@ impl<'a, S: PagedSync> Table<'a, S> {
         changes: &[Change<S::Row>],
         found: &Found,
         guard: Guard,
-    ) -> Result<(Vec<bool>, Vec<WriteRecords<'a>>), Failure> {
+    ) -> Result<Decision<'a>, Failure> {
         let records = self.ctx.records();
+        let confirmed_at = found.value::<Entry>(&self.confirmed)?.map_or(0, |round| round.at);
+        let mut has_disputes = false;
         let mut won = Vec::new();
         let mut writes = Vec::new();
         for change in changes {
@@ -276,17 +297,22 @@ impl<'a, S: PagedSync> Table<'a, S> {
             if seen.is_none() && gone.is_none() {
                 gone = found.value(&self.past_key(&change.key))?;
             }
-            let wins = change.wins(seen.as_ref(), gone.as_ref());
+            if gone.is_none() && seen.as_ref().is_some_and(|seen| change.repeats(seen)) {
+                // The run that recorded this copy may have failed before it reached the table.
+                won.push(true);
+                continue;
+            }
+            let wins = change.wins(seen.as_ref(), gone.as_ref(), confirmed_at);
             won.push(wins);
-            let is_listed = change.kind == Kind::Listed;
             let entry = match &change.row {
-                // The provider still has the key. Without an entry, the round would take its row for missing.
-                _ if !wins && is_listed && seen.is_none() && gone.is_none() => Entry::default(),
-                _ if !wins => continue,
-                Some(_) if is_listed && gone.is_none() && seen.is_some_and(|seen| change.equals(&seen)) => continue,
+                _ if !wins => {
+                    let Some(seen) = seen.filter(|seen| change.disputes(seen)) else { continue };
+                    has_disputes = true;
+                    Entry { disputed: true, ..seen }
+                }
                 Some(row) => {
                     writes.push(records.put(row_key, &row.value));
-                    Entry { version: change.version, at: change.at, digest: Some(row.digest.clone()), done: false }
+                    Entry { version: change.version, digest: Some(row.digest.clone()), ..Entry::at(change.at) }
                 }
                 None => {
                     writes.extend([
@@ -302,7 +328,7 @@ impl<'a, S: PagedSync> Table<'a, S> {
                 writes.push(records.delete(gone_key).if_version(gone_version));
             }
         }
-        Ok((won, writes))
+        Ok(Decision { won, writes, has_disputes })
     }
 
     /// Returns the write of the revision.
@@ -412,7 +438,7 @@ impl<'a, S: PagedSync> Table<'a, S> {
         let [row_key, seen_key, _] = self.record_keys(key);
         let found = self.get(self.record_keys(key).into()).await?;
         let (Some(value), Some(entry)) = (found.value(&row_key)?, found.value::<Entry>(&seen_key)?) else {
-            // Without any record, the key has been cleared. A row without an entry has only been missed by a round.
+            // Without any record, the key has been cleared. An earlier SDK may have left a row without an entry.
             return Ok((found.version(&row_key) == 0).then(|| Target { key: key.to_owned(), row: None }));
         };
         let row = Row { value, digest: entry.digest.unwrap_or_default(), bytes: 0 };
@@ -447,6 +473,10 @@ impl<'a, S: PagedSync> Table<'a, S> {
         format!("{}{key}", self.seen)
     }
 
+    pub(super) fn mark_key(&self, key: &str) -> String {
+        format!("{}{key}", self.marks)
+    }
+
     pub(super) fn past_key(&self, key: &str) -> String {
         format!("{}{key}", self.past)
     }
@@ -465,8 +495,8 @@ impl<'a, S: PagedSync> Table<'a, S> {
 }
 
 impl<T> Change<T> {
-    /// Decides whether this is newer than what is known about its key.
-    fn wins(&self, seen: Option<&Entry>, gone: Option<&Entry>) -> bool {
+    /// Decides whether this is newer than what is known about its key. The last complete round began at `confirmed_at`.
+    fn wins(&self, seen: Option<&Entry>, gone: Option<&Entry>, confirmed_at: i64) -> bool {
         // A listed record whose row is unusable must not replace the stored row.
         if self.kind == Kind::Listed && self.row.is_none() {
             return false;
@@ -474,18 +504,15 @@ impl<T> Change<T> {
         let Some(known) = seen.or(gone) else { return true };
         let order = compare(self.version, known.version);
         match self.kind {
-            // The round found this key missing because it had no entry. If it has one now, another run has saved or
-            // deleted it since, and that is newer than the round's listing.
-            Kind::Missing => false,
+            Kind::Missing => gone.is_none() && self.at >= known.at,
             Kind::Deleted => order.is_ge(),
             // At equal versions, a deletion stands, and otherwise the later change wins.
-            Kind::Edited => order.is_gt() || (order.is_eq() && gone.is_none() && self.at >= known.at),
+            Kind::Edited => order.is_gt() || (order.is_eq() && gone.is_none() && self.at >= known.at.max(confirmed_at)),
             Kind::Listed if order.is_gt() => true,
             // Versions cannot decide here, so a round wins if it began after the stored change. If it began earlier,
             // its pages may come from a snapshot that predates that change.
             Kind::Listed if order.is_eq() || gone.is_some() => self.at >= known.at,
-            // The listing has a lower version. It is probably stale, unless the stored change is old.
-            Kind::Listed => self.at - LISTING_LAG_MS_MAX >= known.at,
+            Kind::Listed => known.disputed,
         }
     }
 
@@ -493,17 +520,29 @@ impl<T> Change<T> {
         self.row.as_ref().map(|row| row.digest.as_str())
     }
 
-    /// Returns whether `seen` has this version and row.
-    fn equals(&self, seen: &Entry) -> bool {
-        seen.version == self.version && seen.digest.as_deref() == self.digest()
+    fn is_listed_row(&self) -> bool {
+        self.kind == Kind::Listed && self.row.is_some()
+    }
+
+    /// Returns whether a round lists the stored copy, whose entry can then stay as it is.
+    fn repeats(&self, seen: &Entry) -> bool {
+        self.is_listed_row()
+            && !seen.disputed
+            && seen.version == self.version
+            && seen.digest.as_deref() == self.digest()
+    }
+
+    /// Returns whether a round lists a lower version, although it has had time to catch up with the stored one.
+    fn disputes(&self, seen: &Entry) -> bool {
+        self.is_listed_row() && compare(self.version, seen.version).is_lt() && self.at - LISTING_LAG_MS_MAX >= seen.at
     }
 
     /// Returns the entry of this deletion, which must not weaken an `earlier` one. A deletion without a version blocks
     /// every later webhook, so it stays without one.
     fn deletion(&self, earlier: Option<&Entry>) -> Entry {
         match earlier {
-            Some(gone) => Entry { version: gone.version.and(self.version), ..Entry::deleted_at(self.at.max(gone.at)) },
-            None => Entry { version: self.version, ..Entry::deleted_at(self.at) },
+            Some(gone) => Entry { version: gone.version.and(self.version), ..Entry::at(self.at.max(gone.at)) },
+            None => Entry { version: self.version, ..Entry::at(self.at) },
         }
     }
 }

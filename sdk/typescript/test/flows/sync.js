@@ -82,7 +82,7 @@ test("a deletion keeps out late webhooks, however late", async () => {
     await run({ save: { id: 1, version: 4, name: "late" } });
     assert.equal(name(), undefined, `after ${wait} more days`);
   }
-  assert.deepEqual([...host.records.keys()], ["sync:item/past/1", "sync:item/seal", "sync:item/seen/"]);
+  assert.deepEqual([...host.records.keys()], ["past/1", "seal", "seen", "seen/"].map((key) => `sync:item/${key}`));
   await run({ save: { id: 1, version: 6, name: "restored" } });
   await run({ save: { id: 1, version: 6, name: "edited" } });
   assert.equal(name(), "edited");
@@ -218,6 +218,9 @@ async function pageOfTen(ctx, start = 0) {
   return { records: list.slice(start, start + 10), next: start + 10 < list.length && start + 10 };
 }
 
+/** Each complete round writes its start to this record. */
+const CONFIRMED = "sync:item/seen";
+
 /** Returns a round's report, the keys that it has written, and how many it has read with `getMany`. */
 async function observe({ host, run }, list) {
   const first = host.runs.length;
@@ -227,21 +230,23 @@ async function observe({ host, run }, list) {
   return { report, written: calls.flatMap((call) => call.written ?? []), read };
 }
 
-test("a month of rounds without news writes no record, and reads none of a key", async () => {
+test("a month of rounds without news writes only their starts, and reads no record of a key", async () => {
   const setup = createHost({ page: pageOfTen });
   const list = numbered(20);
-  // Each key has a row and an entry. Each page has a summary and a revision, and the seal takes three writes.
-  assert.equal((await observe(setup, list)).written.length, 2 * 20 + 2 * 2 + 3);
-  const stored = [...setup.host.records];
+  // Each key has a row and an entry. Each page has a summary and a revision, the seal takes three writes, and the
+  // round's start one.
+  assert.equal((await observe(setup, list)).written.length, 2 * 20 + 2 * 2 + 3 + 1);
+  const others = () => [...setup.host.records].filter(([key]) => key !== CONFIRMED);
+  const stored = others();
   for (let day = 0; day < 30; day++) {
     await setup.host.advance(days(1));
     const { report, written, read } = await observe(setup, list);
-    assert.deepEqual([report.saved, report.complete, written, read], [20, true, [], 2 * 3 + 2]);
+    assert.deepEqual([report.saved, report.complete, written, read], [20, true, [CONFIRMED], 2 * 3 + 2]);
   }
-  assert.deepEqual([...setup.host.records], stored);
+  assert.deepEqual(others(), stored);
 });
 
-test("a round writes only the keys that have changed, and the next one nothing", async () => {
+test("a round writes only the keys that have changed, and the next one none", async () => {
   const setup = createHost({ page: pageOfTen });
   const list = numbered(25);
   await setup.run({ list });
@@ -254,7 +259,7 @@ test("a round writes only the keys that have changed, and the next one nothing",
     await setup.host.advance(1_000);
     const { written } = await observe(setup, list);
     assert.deepEqual(written.filter((key) => /^item\/|\/seen\/./.test(key)), expected);
-    assert.deepEqual((await observe(setup, list)).written, []);
+    assert.deepEqual((await observe(setup, list)).written, [CONFIRMED]);
   }
 });
 
@@ -354,12 +359,12 @@ test("an execution ends early if it is slow, has received much, has output or ha
   }
 });
 
-test("a round without news writes nothing, however its pages are bundled", async () => {
+test("a round without news writes only its start, however its pages are bundled", async () => {
   const page = async (ctx, start) => (await ctx.sleep(ctx.event.json().logsCalls ? 2_000 : 1), pageOfTen(ctx, start));
   const setup = createHost({ page });
   const list = numbered(200);
   await setup.run({ list });
-  assert.deepEqual((await observe(setup, list)).written, []);
+  assert.deepEqual((await observe(setup, list)).written, [CONFIRMED]);
   list[155] = { id: 155, version: 2, name: "edited" };
   const { written } = await observe(setup, list);
   assert.deepEqual(written.filter((key) => /^item\/|\/(seen|page)\/./.test(key)), [
@@ -391,3 +396,161 @@ test("the pages before one that fails are saved, and one that asks for a retry g
   const retried = await host.flow(event({ json: { list } }, { sourceKey: "another" }));
   assert.equal(retried.result.saved, 140);
 });
+
+/**
+ * Creates a sync whose table is the records `table/KEY`. A webhook waits for `delayMs`, and the first page of a pass
+ * for ten seconds. The statement of a webhook that `fails` has no effect.
+ */
+function createTableHost() {
+  const items = sync({
+    name: "item",
+    async page(ctx, index = 0) {
+      if (index === 0) await ctx.sleep(10_000);
+      const { pages } = ctx.event.json();
+      return { records: pages[index], next: index + 1 < pages.length && index + 1 };
+    },
+    key: (item) => item.id,
+    version: (item) => item.version,
+    row: ({ id, name }) => ({ id, name }),
+    save: (ctx, rows) => change(ctx, rows.map(({ id, name }) => ({ key: `table/${id}`, value: name }))),
+    delete: (ctx, keys) => change(ctx, keys.map((id) => ({ key: `table/${id}`, delete: true }))),
+  });
+  function change(ctx, writes) {
+    if (ctx.event.json().fails) throw Failure.reject("the statement has failed");
+    return ctx.records.write(writes);
+  }
+  const host = new TestHost({
+    async run(ctx) {
+      const { save, remove, delayMs } = ctx.event.json();
+      if (delayMs) await ctx.sleep(delayMs);
+      if (!save && !remove) return items.round(ctx);
+      return (save ? items.save(ctx, save) : items.delete(ctx, remove.id, remove.version)).catch(() => {});
+    },
+  });
+  let sources = 0;
+  /** Starts a run, and lets a second pass. */
+  async function begin(json) {
+    await host.begin(event({ json }, { sourceKey: `${sources++}` }));
+    await host.advance(1_000);
+  }
+  /** Lets all runs end, and returns the table. */
+  async function settle() {
+    await host.advance(hours(1));
+    const rows = [...host.records].filter(([key]) => key.startsWith("table/"));
+    return Object.fromEntries(rows.map(([key, name]) => [key.slice("table/".length), name]));
+  }
+  const round = async (...pages) => (await begin({ pages }), settle());
+  return { host, begin, settle, round };
+}
+
+const copy = (id, version, name = `v${version}`) => ({ id, version, name });
+/** With these delays, a webhook that arrives just before a round runs before its first page, or after its end. */
+const DURING_ROUND_MS = 6_000;
+const AFTER_ROUND_MS = 600_000;
+
+test("a stale duplicate never replaces the higher version", async () => {
+  const pages = [[copy("a", 2)], [copy("a", 1)]];
+  for (const listing of [pages, pages.toReversed(), [...pages, pages[1]]]) {
+    const { round } = createTableHost();
+    for (let hour = 0; hour < 3; hour++) assert.deepEqual(await round(...listing), { a: "v2" });
+    assert.deepEqual(await round(pages[1]), { a: "v1" });
+  }
+});
+
+test("rows that a round keeps without listing them keep their versions", async () => {
+  const { begin, settle, round } = createTableHost();
+  await round([copy("a", 5), copy("b", 5)]);
+  await round([]);
+  await begin({ save: copy("a", 3) });
+  await begin({ remove: copy("b", 3) });
+  assert.deepEqual(await settle(), { a: "v5", b: "v5" });
+});
+
+test("a webhook keeps an unlisted row only if it arrived after the round began", async () => {
+  const { begin, settle, round } = createTableHost();
+  await round([copy("a", 1), copy("b", 1)]);
+  await begin({ save: copy("b", 2), delayMs: DURING_ROUND_MS });
+  await begin({ pages: [[copy("a", 1)]] });
+  await begin({ save: copy("c", 1) });
+  assert.deepEqual(await settle(), { a: "v1", c: "v1" });
+});
+
+test("a round saves a copy whose webhook has failed meanwhile", async () => {
+  const { begin, settle, round } = createTableHost();
+  await round([copy("a", 1)]);
+  await begin({ pages: [[copy("a", 2)]] });
+  await begin({ save: copy("a", 2), fails: true });
+  assert.deepEqual(await settle(), { a: "v2" });
+});
+
+test("a delayed webhook loses a tie with a complete round that began later", async () => {
+  for (const version of [undefined, 1]) {
+    const { begin, round } = createTableHost();
+    const list = [copy("a", version, "listed"), copy("b", version, "listed")];
+    await round(list);
+    await begin({ save: copy("a", version, "delayed"), delayMs: AFTER_ROUND_MS });
+    assert.deepEqual(await round(list), { a: "listed", b: "listed" });
+    await begin({ save: copy("a", version, "delayed"), delayMs: AFTER_ROUND_MS });
+    assert.deepEqual(await round([]), { a: "delayed", b: "listed" });
+  }
+});
+
+test("each round deletes a row that has come back after its deletion", async () => {
+  const { host, round } = createTableHost();
+  await round([copy("a", 1), copy("b", 1)]);
+  await round([copy("a", 1)]);
+  host.putRecord("table/b", "v1");
+  assert.deepEqual(await round([copy("a", 1)]), { a: "v1" });
+});
+
+test("a round that an earlier release has swept for deletes no listed row", async () => {
+  const { begin, settle, round } = createTableHost();
+  const list = [copy("a", 1), copy("b", 1)];
+  await round(list);
+  const pass = { pages: 1, listed: 2, stalled: 0, found: 2, missing: 1 };
+  const report = { saved: 2, deleted: 0, skipped: 0, reasons: [], complete: true };
+  await begin({ pages: [list], sync: { round: 1, at: 4e12, phase: "mark", pass, passes: 2, report } });
+  assert.deepEqual(await settle(), { a: "v1", b: "v1" });
+});
+
+for (let seed = 1; seed <= 4; seed++) {
+  test(`each quiet round converges, whatever becomes of webhooks (seed ${seed})`, async () => {
+    const { host, begin, settle, round } = createTableHost();
+    let state = seed * 7_919;
+    const below = (limit) => (state = (state * 48_271) % 2_147_483_647) % limit;
+    // Two keys stay, so that an empty listing is a mass deletion.
+    const provider = new Map(["a", "b", "c", "d"].map((id) => [id, copy(id, 1)]));
+    const expected = () => Object.fromEntries([...provider].map(([id, { name }]) => [id, name]));
+    const deleted = new Set();
+    let version = 1;
+    let table = await round([...provider.values()]);
+    for (let turn = 0; turn < 10; turn++) {
+      for (const id of deleted) if (below(2)) host.putRecord(`table/${id}`, "resurrected");
+      const id = "abcd"[below(4)];
+      const before = provider.get(id);
+      for (let edit = 0; edit < 2; edit++) {
+        const stored = provider.get(id);
+        if (stored && id > "b" && below(2)) {
+          provider.delete(id);
+          if (below(2)) await begin({ remove: stored, fails: below(2) === 0 });
+          continue;
+        }
+        const save = copy(id, stored && below(2) ? stored.version : ++version, `${turn}.${edit}`);
+        // The second edit may undo the first.
+        provider.set(id, edit === 1 && save.version === before?.version ? before : save);
+        const delayMs = [0, DURING_ROUND_MS, id in table ? AFTER_ROUND_MS : 0][below(3)];
+        if (edit === 0) await begin({ save, delayMs, fails: below(4) === 0 });
+      }
+      const list = [...provider.values()];
+      const stale = below(3) === 0 ? [copy(list[below(list.length)].id, 0)] : [];
+      await begin({ pages: below(2) ? [list, stale] : [stale, list] });
+      if (provider.has(id) && below(3) === 0) await begin({ save: provider.get(id), fails: true });
+      assert.deepEqual((table = await settle()), expected(), `after round ${turn}`);
+      if (before && !provider.has(id)) deleted.add(id);
+      if (below(4) > 0) continue;
+      await round([]);
+      await begin({ [below(2) ? "save" : "remove"]: copy("a", 0) });
+      assert.deepEqual(await settle(), expected(), `after the empty listing ${turn}`);
+    }
+  });
+}

@@ -32,6 +32,9 @@ const MANIFEST: &str = "name = 'issue-sync'\nversion = '0.1.0'\ndestinations = [
     routes = [{ path = 'issues', verify = 'plain', dedup_key = 'none' }]\n";
 const FLOWS: &str = "flows = ['round', 'clear']\napi = { flows = ['round', 'clear'] }\n";
 
+/// The record to which each complete round writes its start.
+const CONFIRMED: &str = "sync:issue/seen";
+
 /// While `gate` has a row, saving issue 1 waits.
 const GATE: &str = "
     CREATE TABLE gate (n int);
@@ -364,7 +367,10 @@ async fn converges(pack: &str, rounds: usize, page_size: usize) -> anyhow::Resul
     setup.assert_equal(&reported(&report)).await?;
     let (_, cursor) = setup.feed().await?;
     assert_eq!(setup.round().await?["deleted"], 0);
-    assert_eq!(setup.feed().await?.1, cursor, "a round without news has added to the feed");
+    let path = format!("/api/v1/records/changes?tenant={TENANT}&pack=issue-sync{cursor}");
+    let page = setup.harness.admin().get(&path).await?;
+    let added = Vec::from_iter(page["items"].as_array().context("no items")?.iter().map(|item| &item["key"]));
+    assert!(added.iter().all(|key| *key == CONFIRMED), "a round without news has added to the feed: {added:?}");
     Ok(())
 }
 

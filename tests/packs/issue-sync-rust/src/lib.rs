@@ -1,5 +1,7 @@
 //! The sync of `guest-examples/issue-sync`, with the Rust SDK's helper.
 
+use std::time::Duration;
+
 use forebay_sdk::{Connector, Context, Failure, PagedSync, SyncPage};
 use serde_json::{Value, json};
 
@@ -18,6 +20,10 @@ impl Connector for Issues {
             None => {}
         }
         let mut webhook: Value = ctx.event().json()?;
+        // The tests use this for a webhook that waits in a queue.
+        if let Some(delay @ 1..) = webhook["delay_ms"].as_u64() {
+            ctx.sleep(Duration::from_millis(delay)).await?;
+        }
         let issue = webhook["issue"].take();
         if webhook["action"] == "deleted" {
             return sync.delete(Issues.key(&issue).unwrap_or_default(), Issues.version(&issue)).await.map(drop);
@@ -70,3 +76,6 @@ impl PagedSync for Issues {
         ctx.destination("app").execute("delete_issue", &rows).await.map(drop)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,7 +5,7 @@ use forebay_testkit::database;
 use serde_json::json;
 
 use super::provider::Provider;
-use super::{RUST, Setup, TYPESCRIPT};
+use super::{CONFIRMED, RUST, Setup, TYPESCRIPT};
 
 /// More pages than get an execution each.
 const ISSUES: usize = 45;
@@ -16,14 +16,15 @@ fn query_store(setup: &Setup, sql: &str) -> anyhow::Result<Vec<String>> {
     database::query(&format!("sqlite://{}", file.display()), sql)
 }
 
-/// Runs a round, and returns the keys of the records that it has written or deleted.
+/// Runs a round, and returns the keys of the records that it has written or deleted, apart from [`CONFIRMED`].
 async fn written_by_round(setup: &Setup) -> anyhow::Result<Vec<String>> {
     let versions = "SELECT record_key || ' ' || version FROM scoped_record ORDER BY record_key";
     let before = query_store(setup, versions)?;
     setup.round().await?;
     setup.assert_equal(&[]).await?;
     let written = query_store(setup, versions)?.into_iter().filter(|record| !before.contains(record));
-    Ok(written.filter_map(|record| Some(record.split_once(' ')?.0.to_owned())).collect())
+    let keys = written.filter_map(|record| Some(record.split_once(' ')?.0.to_owned()));
+    Ok(keys.filter(|key| key != CONFIRMED).collect())
 }
 
 async fn round_writes_only_changes(pack: &str) -> anyhow::Result<()> {
