@@ -62,7 +62,7 @@ async fn invalid_requests_return_descriptive_errors() {
         ("GET", "/api/v1/events?after=msg_00000000000000000000000000000000", ""),
         ("GET", "/api/v1/events?colour=red", ""),
         ("GET", "/api/v1/messages?limit=1&limit=2", ""),
-        ("POST", "/api/v1/messages/msg_00000000000000000000000000000000/reschedule", ""),
+        ("POST", "/api/v1/messages/cancel", ""),
         ("POST", "/api/v1/messages/msg_00000000000000000000000000000000/reschedule", "{}"),
         ("POST", "/api/v1/messages/msg_00000000000000000000000000000000/reschedule", r#"{"due_at":"tomorrow"}"#),
         (

@@ -136,6 +136,28 @@ async fn documented_parameters_are_accepted_and_bounded() {
     }
 }
 
+#[tokio::test]
+async fn body_may_be_left_out_if_all_of_its_fields_are_optional() {
+    let server = TestServer::start().await;
+    let document = openapi();
+    let mut optional = Vec::new();
+    for (method, path, operation) in documented_operations() {
+        let body = &operation["requestBody"];
+        let Some(reference) = body["content"]["application/json"]["schema"]["$ref"].as_str() else { continue };
+        let schema = document.pointer(&reference[1..]).unwrap();
+        let is_optional = schema["type"] == "object" && schema["required"].is_null();
+        if is_optional {
+            let url = with_ids(&path).replace("{app}", "missing");
+            let send = async |body| server.request(&method, &url, &[], body).await.status;
+            assert_eq!(send("").await, send("{}").await, "{method} {path}");
+            optional.push(operation["operationId"].clone());
+        }
+        assert_eq!(body["required"], !is_optional, "{method} {path}");
+    }
+    assert!(optional.contains(&json!("create_run_token")), "{optional:?}");
+    assert_eq!(server.post("/api/v1/runs/cancel", "").await.status, 400);
+}
+
 #[test]
 fn operations_have_unique_ids_and_responses() {
     let mut names = BTreeSet::new();

@@ -196,6 +196,18 @@ async fn own_cron_begins_with_its_next_tick_and_repeats_none() {
 }
 
 #[tokio::test]
+async fn time_zone_is_removed_with_the_last_cron_expression() {
+    let host = Host::start().await;
+    for connection in [None, Some("crm.2")] {
+        for removal in [json!({"cron": ""}), json!({"every_seconds": 7_200})] {
+            host.patch(connection, json!({"cron": "@daily", "time_zone": "CET"}), Author::Tenant).await.unwrap();
+            host.patch(connection, removal.clone(), Author::Tenant).await.unwrap();
+            assert_eq!(host.describe(connection).time_zone, None, "{connection:?} {removal}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn timing_comes_from_the_connection_or_else_its_tenant() {
     let host = Host::start().await;
     let cadences = || [None, Some("crm.2")].map(|id| host.describe(id).cadence).join(", ");
@@ -206,10 +218,12 @@ async fn timing_comes_from_the_connection_or_else_its_tenant() {
         (None, json!({"cron": "@daily"}), Author::Tenant, "@daily in UTC, @daily in UTC"),
         (work, json!({"time_zone": "CET"}), Author::Tenant, "@daily in UTC, @daily in CET"),
         (work, json!({"every_seconds": 7_200}), Author::Tenant, "@daily in UTC, every 7200 s"),
-        (work, json!({"cron": "@weekly"}), Author::Tenant, "@daily in UTC, @weekly in CET"),
+        (work, json!({"cron": "@weekly"}), Author::Tenant, "@daily in UTC, @weekly in UTC"),
+        (work, json!({"time_zone": "CET"}), Author::Tenant, "@daily in UTC, @weekly in CET"),
         (None, json!({"time_zone": "EET"}), OPERATOR, "@daily in EET, @daily in EET"),
         (None, json!({"cron": ""}), OPERATOR, "every 3600 s, @weekly in CET"),
-        (work, json!({"time_zone": ""}), Author::Tenant, "every 3600 s, @weekly in EET"),
+        (work, json!({"time_zone": ""}), Author::Tenant, "every 3600 s, @weekly in UTC"),
+        (None, json!({"cron": "@daily", "time_zone": "EET"}), Author::Tenant, "@daily in EET, @weekly in EET"),
         (None, json!({"every_seconds": 9_000}), OPERATOR, "every 9000 s, every 9000 s"),
     ] {
         host.patch(connection, update.clone(), author).await.unwrap();

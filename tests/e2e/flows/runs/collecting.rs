@@ -41,6 +41,10 @@ impl Host {
         id(&self.env.harness.admin().get(&format!("/api/v1/runs/{run}")).await?["collected_by"])
     }
 
+    async fn displacer(&self, run: &str) -> anyhow::Result<Value> {
+        Ok(self.env.api("GET", &format!("runs/{run}"), Value::Null).await?["displaced_by"].take())
+    }
+
     async fn requested(&self, path: &str) -> anyhow::Result<()> {
         wait::until("the request arrives", async || Ok(self.env.count(path).1), |count| *count > 0).await.map(drop)
     }
@@ -70,6 +74,7 @@ async fn burst_of_webhooks_gives_one_run_that_a_later_one_replaces(host: &Host) 
     let ops = json!(["events", sleep(1), call("/answered")]);
     let next = host.gather("inbox", 4, &ops).await?;
     host.ended(&first, "cancelled").await?;
+    assert_eq!([host.displacer(&first).await?, host.displacer(&second).await?], [json!(next), Value::Null]);
     for n in [5, 6] {
         host.gather("inbox", n, &ops).await?;
     }
@@ -108,6 +113,7 @@ async fn started_runs_are_collected_or_skipped(host: &Host) -> anyhow::Result<()
     assert_eq!(host.collector(&second).await?, first);
     let skipped = host.begin_with("started", &rules, input(3)).await?;
     assert_eq!(host.ended(&skipped, "ignored").await?["note"], format!("skipped, because {first} had not ended"));
+    assert_eq!(host.displacer(&skipped).await?, first);
     host.signal("started", 0).await?;
     assert_eq!(host.results(&first).await?[0], "events 1 2");
 

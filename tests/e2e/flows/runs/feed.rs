@@ -128,6 +128,35 @@ async fn every_reader_gets_everything_once_and_in_order() -> anyhow::Result<()> 
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cursor_that_the_feed_has_not_given_out_is_refused() -> anyhow::Result<()> {
+    let (host, model) = start_with_model().await?;
+    let admin = host.env.harness.admin().address;
+    let run = host.begin(json!([ask()])).await?;
+    let mut feed = follow(&host.env.harness, &run, "").await?;
+    let mut response = model.respond(200).await?;
+    response.write("é\n").await?;
+    expect(&mut feed, "é\n").await?;
+    let cursor = feed.cursor.clone();
+    assert_eq!(refusal(admin, &path(&run), &[("last-event-id", "end")]).await?, "410 cursor_expired");
+    response.write("rest").await?;
+    response.finish().await?;
+    host.ended(&run, "succeeded").await?;
+
+    let [last, entry, attempt, "3"] = Vec::from_iter(cursor.split('-'))[..] else { anyhow::bail!("{cursor}") };
+    for (change, altered) in [
+        ("beyond the text", format!("{last}-{entry}-{attempt}-ffff")),
+        ("inside a character", format!("{last}-{entry}-{attempt}-1")),
+        ("another attempt", format!("{last}-{entry}-{attempt}0-3")),
+        ("beyond the entries", format!("{last}0-{entry}-{attempt}-3")),
+        ("cut short", last.to_owned()),
+    ] {
+        let refused = refusal(admin, &path(&run), &[("last-event-id", &altered)]).await.context(change)?;
+        assert_eq!(refused, "410 cursor_expired", "{change}");
+    }
+    expect(&mut follow(&host.env.harness, &run, &cursor).await?, "rest[end 0/1 true][succeeded]").await
+}
+
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kill_in_mid_answer_leaves_exactly_one_answer() -> anyhow::Result<()> {
@@ -271,6 +300,8 @@ async fn a_browser_reads_one_family_from_listed_origins_for_a_while() -> anyhow:
         (url(&child, &token) + "&cursor=" + &feed.cursor, "410 cursor_expired"),
         (url(&child, &token) + "&stream=answer", "404 unknown_stream"),
         (url(&child, &token) + "&stream=Answer", "400 invalid"),
+        (url(&child, &token) + "&steam=answer", "400 invalid"),
+        (url(&child, &token) + "&cursor=end&cursor=end", "400 invalid"),
     ] {
         assert_eq!(refusal(intake, &path, &[]).await?, expected, "{path}");
     }
@@ -310,7 +341,7 @@ async fn roles_decide_what_a_feed_shows() -> anyhow::Result<()> {
         let bearer = create(role).await?;
         let mut request = http::Request::post(format!("/api/v1/runs/{run}/tokens"));
         request = request.header("host", "localhost").header("authorization", &bearer);
-        let issued = forebay_testkit::http::Connection::open(admin).await?.send(request.body("{}".into())?).await?;
+        let issued = forebay_testkit::http::Connection::open(admin).await?.send(request.body("".into())?).await?;
         let url = format!("/runs/{run}/events?token={}", id(&issued.json()?["token"])?);
         for mut feed in
             [Feed::open(admin, &path(&run), &[("authorization", &bearer)]).await?, Feed::open(intake, &url, &[]).await?]

@@ -274,7 +274,7 @@ async fn schedule_is_given_its_own_times_and_loses_them() -> anyhow::Result<()> 
     for (fields, cadence) in [
         (vec![("time_zone", "Asia/Tokyo")], "@yearly in Asia/Tokyo, for this tenant"),
         (vec![("every_seconds", "86400")], "every 86400 s, for this tenant"),
-        (vec![("cron", "30 8 * * *")], "30 8 * * * in Asia/Tokyo, for this tenant"),
+        (vec![("cron", "30 8 * * *"), ("time_zone", "CET")], "30 8 * * * in CET, for this tenant"),
         (vec![("cron", ""), ("time_zone", "")], "@yearly in UTC"),
     ] {
         load(&browser, &harness, "#/tenants/demo").await?;

@@ -170,9 +170,45 @@ async fn step_is_printed_with_its_request_and_response() -> anyhow::Result<()> {
     let (_, hidden) = root.create_token("own --role read --tenant demo").cli(&format!("{command} --step 1"));
     assert!(hidden.contains("hidden from this token") && !hidden.contains("paid"), "{hidden}");
     let monitor = root.create_token("monitor --role monitor");
-    for (client, step, reason) in [(&root, 2, "has no step 2: it has 2 steps"), (&monitor, 1, "the role `read`")] {
+    // These lack the role `monitor` too, which would not be enough.
+    let application = root.create_token("app --role application --tenant demo");
+    let deployer = root.create_token("deployer --role deploy");
+    for (client, step, reason) in [
+        (&root, 2, "has no step 2: it has 2 steps"),
+        (&monitor, 1, "the role `read`"),
+        (&application, 1, "the role `read`"),
+        (&deployer, 1, "the role `read`"),
+    ] {
         let (code, error) = client.cli(&format!("{command} --step {step}"));
         assert!(code != 0 && error.contains(reason), "{error}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusal_names_all_that_the_token_lacks() -> anyhow::Result<()> {
+    let (_harness, root) = start(&["scripted"], "").await?;
+    let monitor = root.create_token("monitor --role monitor");
+    let tenant = root.create_token("own --role send --tenant demo");
+    for (client, request, body, missing) in [
+        (&monitor, "GET events?key=a&tag=b", Value::Null, ["`key`", "`tag`"]),
+        (&tenant, "GET events?key=a", Value::Null, ["`monitor`", "`read`"]),
+        (&tenant, "PATCH rewinds", json!({}), ["`operate`", "for all tenants"]),
+        (&monitor, "PATCH rewinds", json!({"resume_tokens": true}), ["`operate`", "`admin`"]),
+    ] {
+        let refusal = client.expect(403, request, body).await.to_string();
+        assert!(missing.iter().all(|part| refusal.contains(part)), "{request}: {refusal}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_cursor_does_not_start_a_list_again() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    for list in ["tokens", "credentials", "connections", "destinations/sink/bindings"] {
+        for (after, status) in [("demo", 422), ("Demo/a", 422), ("demo/a", 200), ("/a", 200)] {
+            root.expect(status, &format!("GET {list}?after={after}"), Value::Null).await;
+        }
     }
     Ok(())
 }
