@@ -5,6 +5,7 @@ mod console;
 mod content;
 mod control;
 mod destinations;
+mod feeds;
 mod lanes;
 mod openapi;
 mod probes;

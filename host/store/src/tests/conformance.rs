@@ -56,6 +56,7 @@ mod replaying;
 mod resizing;
 mod retention;
 mod run_counts;
+mod run_feeds;
 mod run_orders;
 mod scopes;
 mod searching;

@@ -167,6 +167,25 @@ async fn replaced_run_awaits_its_write_and_a_batch_survives_a_kill() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn metrics_count_each_event_as_a_run_and_a_batch_as_one_execution() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.add_collecting_route().await?;
+    for (n, executions, runs) in [
+        (1, 0, [("waiting", 1), ("queued", 0)]),
+        (2, 0, [("waiting", 1), ("queued", 1)]),
+        (3, 1, [("succeeded", 1), ("ignored", 2)]),
+    ] {
+        host.gather("counted", n, &json!([])).await?;
+        for (status, count) in runs {
+            host.env.await_sum("forebay_runs", &format!("status=\"{status}\""), count).await?;
+        }
+        host.env.await_sum("forebay_runs", "", n).await?;
+        host.env.await_sum("forebay_executions_total", "", executions).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn batch_is_verified_and_exported_whole() -> anyhow::Result<()> {
     let host = Host::start().await?;
     host.add_collecting_route().await?;

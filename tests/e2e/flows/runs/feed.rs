@@ -1,14 +1,18 @@
 //! Applications and browsers follow the feed of a run: its changes, what it emits, and responses as they arrive.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Context;
-use forebay_testkit::apply;
+use forebay_platform::net::Acceptor;
+use forebay_store::testing::create_database_url;
 use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::feed::{Feed, FeedEvent, StreamingApi};
+use forebay_testkit::proxy::Proxy;
+use forebay_testkit::{apply, local_servers};
 use serde_json::{Value, json};
 use sqlx::ConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
+use url::Url;
 
 use super::{Host, ROUTES, continue_with, id, start, wait};
 use crate::flows::{TestEnv, call, one_and_two_hosts};
@@ -33,13 +37,20 @@ fn ask() -> Value {
 
 /// Starts hosts with the destination `model`, which has a credential.
 async fn start_with_model() -> anyhow::Result<(Host, StreamingApi)> {
+    launch_with_model(TestEnv::start_hosts).await
+}
+
+async fn launch_with_model(
+    launch: impl AsyncFnOnce(&mut TestEnv) -> anyhow::Result<()>,
+) -> anyhow::Result<(Host, StreamingApi)> {
     let model = StreamingApi::start()?;
-    let settings = "credential = 'key'\nretry_initial_ms = 20\nretry_max_ms = 50\nattempts_max = 3";
+    let settings =
+        "credential = 'key'\nretry_initial_ms = 20\nretry_max_ms = 50\nattempts_max = 3\ndeadline_ms = 60_000";
     let mut env = TestEnv::prepare(ROUTES, &destination("model", model.address, settings)).await?;
     env.edit_manifest("destinations = [", "destinations = ['model', ")?;
     env.edit_manifest(r#"flows = ["child"]"#, "flows = ['child']\napi = { flows = ['child'] }")?;
     env.set_env(&[("FOREBAY_INTAKE_ALLOWED_ORIGINS", ORIGIN), ("FOREBAY_INTAKE_PUBLIC_URL", PUBLIC_URL)]);
-    env.start_hosts().await?;
+    launch(&mut env).await?;
     env.api("PUT", &format!("credentials/key?tenant={TENANT}"), json!({"type": "bearer", "token": KEY})).await?;
     Ok((Host { env, pack: "scripted", peer: None }, model))
 }
@@ -182,6 +193,50 @@ async fn a_kill_in_mid_answer_leaves_exactly_one_answer() -> anyhow::Result<()> 
     let rest = "[reset 0/2]whole[end 0/2 true][after][succeeded]";
     expect(&mut follow(&host.env.harness, &run, &feeds[0].cursor).await?, rest).await?;
     expect(&mut follow(&host.env.harness, &run, "").await?, &format!("[before]{rest}")).await
+}
+
+/// The feed closes without an `error`, which would tell its reader to give up.
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_goes_on_from_its_cursor_after_a_database_outage() -> anyhow::Result<()> {
+    let url = create_database_url();
+    let server = Url::parse(&url)?.socket_addrs(|| None)?.into_iter().min().context("the server has no address")?;
+    let (proxy, url) = Proxy::for_url(&url)?;
+    let (host, model) = launch_with_model(async |env: &mut TestEnv| {
+        // The leases outlast the outage, so there is no other attempt.
+        env.set_env(&[("FOREBAY_DATABASE_URL", &url), ("FOREBAY_TIMELINE_LEASE_SECONDS", "120")]);
+        env.harness.restart().await
+    })
+    .await?;
+    let run = host.begin(json!([ask(), emit("after"), "return_results"])).await?;
+    let mut feed = follow(&host.env.harness, &run, "").await?;
+    let mut response = model.respond(200).await?;
+    response.write("before\n").await?;
+    expect(&mut feed, "before\n").await?;
+
+    let closing = Acceptor::bind((Ipv4Addr::LOCALHOST, 0).into(), None)?;
+    proxy.set_target(closing.local_addr()?);
+    proxy.drop_connections();
+    let outage = async {
+        while let Some(event) = feed.next().await? {
+            assert_eq!(event.name, "run");
+        }
+        response.write("during\n").await?;
+        response.finish().await?;
+        refusal(host.env.harness.admin().address, &path(&run), &[("last-event-id", &feed.cursor)]).await
+    };
+    tokio::select! {
+        refused = outage => assert_eq!(refused?, "503 store_unavailable"),
+        () = async { while closing.accept().await.is_ok() {} } => anyhow::bail!("the listener has failed"),
+    }
+    proxy.set_target(server);
+    drop(closing);
+
+    let show = async || host.env.try_api("GET", &format!("runs/{run}"), Value::Null).await?.json();
+    until("the run succeeds", show, |run| run["status"] == "succeeded").await?;
+    let rest = "during\n[end 0/1 true][after][succeeded]";
+    expect(&mut follow(&host.env.harness, &run, &feed.cursor).await?, rest).await?;
+    expect(&mut follow(&host.env.harness, &run, "").await?, &format!("before\n{rest}")).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,12 +7,15 @@ use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::retention::DAY;
 use forebay_core::model::source_rules::{BATCH_BYTES_MAX, Collect, SourceRules, WhenRunning};
 use forebay_core::model::step::{ChildRun, Operation};
+use forebay_core::model::storage::StorageQuota;
+use forebay_core::model::tenant::TenantState;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::execution::{Execution, SLEEP, cancel, children, outcomes, spawn, start_with_shard, steps};
 use super::flows::request;
 use super::publishing::admit;
+use super::quotas::{set_tenant, usage};
 use super::retention::{POLICY, run_retention};
 use super::*;
 
@@ -160,6 +163,32 @@ async fn hold_postpones_a_batch_without_fixing_it() {
         fixture.store.work().resume_postponed(runs).await.unwrap();
     }
     assert_eq!(batch(&fixture, &claim_due(&fixture).await[0]).await, ["a", "b"]);
+}
+
+#[apply(all_engines)]
+#[tokio::test]
+async fn event_over_the_quota_neither_joins_a_batch_nor_replaces_its_run() {
+    let fixture = start().await;
+    let source_rules = SourceRules { collect: Some(COLLECT), ..REPLACING };
+    let first = deliver(&fixture, "a", source_rules).await;
+    assert_eq!(claim_due(&fixture).await, []);
+    deliver(&fixture, "b", source_rules).await;
+    let accepted = usage(&fixture).await;
+    assert_eq!(accepted.rows, 5, "each event with its run, and their lane");
+    set_tenant(&fixture, TenantState::Active, StorageQuota { rows: Some(5), bytes: None });
+    let assert_refused = async || {
+        let webhook = Webhook { source_rules, ..fixture.webhook(vec![fixture.event("c", Some("thread"), "c")]) };
+        assert_eq!(fixture.store.work().enqueue(webhook).await.unwrap(), EnqueueOutcome::OverQuota);
+    };
+    assert_refused().await;
+
+    fixture.advance(MAX_WAIT);
+    let item = claim_due(&fixture).await.remove(0);
+    assert_eq!(batch(&fixture, &item).await, ["a", "b"]);
+    assert_refused().await;
+    assert_eq!(usage(&fixture).await, accepted, "a collected event still counts, and only once");
+    assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
+    assert_eq!(show(&fixture, first).await.status, RunStatus::Succeeded);
 }
 
 #[tokio::test]
