@@ -16,6 +16,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use forebay_api::{self as api, RunStatus, WaitReason};
+use forebay_core::model::hash::fnv1a;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{FeedName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
@@ -111,13 +112,16 @@ pub(crate) struct FeedRequest {
 impl FeedRequest {
     /// Responds with the events that follow `cursor`.
     pub(crate) async fn respond(self, cursor: Option<&str>) -> Result<Response, ApiError> {
-        // This tells an `EventSource` not to connect again.
+        let feeds = Arc::clone(&self.deps.services()?.feeds);
+        let slot = feeds.read_slot(Some(&self.owner.tenant)).await;
         if cursor == Some(END_CURSOR) {
+            if !ends_feed(&self.read_run().await?) {
+                return Err(refusal(FollowError::StaleCursor));
+            }
+            // This tells an `EventSource` not to connect again.
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
         let cursor = cursor.map(|id| self.parse_event_id(id)).transpose()?;
-        let feeds = Arc::clone(&self.deps.services()?.feeds);
-        let slot = feeds.read_slot(Some(&self.owner.tenant)).await;
         let reader =
             self.deps.store.run_feeds().follow(self.owner.run, cursor.unwrap_or_default(), self.stream.clone());
         let reader = reader.await.map_err(refusal)?;
@@ -143,21 +147,21 @@ impl FeedRequest {
         Ok((headers, Body::from_stream(pages)).into_response())
     }
 
-    /// Returns the start of the IDs of this run's events. Two runs can have the same cursors, because those derive from
-    /// the time, so the IDs also have the random end of the run's own.
-    fn event_id_prefix(&self) -> String {
-        let &[.., a, b, c, d] = self.owner.run.as_bytes();
-        format!("{:08x}", u32::from_be_bytes([a, b, c, d]))
-    }
-
+    /// Returns `cursor` after a checksum of it and the run's ID.
+    ///
+    /// The store cannot tell every altered cursor from a genuine one, whose text may still be in another host's memory.
+    /// And two runs can have the same cursors, because those derive from the time. A forged checksum gains nothing, as
+    /// the reader may have the whole feed.
     fn event_id(&self, cursor: &RunFeedCursor) -> String {
-        format!("{}.{cursor}", self.event_id_prefix())
+        let cursor = cursor.to_string();
+        let checksum = fnv1a(self.owner.run.as_bytes().iter().copied().chain(cursor.bytes())) as u32;
+        format!("{checksum:08x}.{cursor}")
     }
 
     fn parse_event_id(&self, id: &str) -> Result<RunFeedCursor, ApiError> {
-        let (prefix, cursor) = id.split_once('.').unwrap_or_default();
+        let (_, cursor) = id.split_once('.').unwrap_or_default();
         let cursor = cursor.parse::<RunFeedCursor>().map_err(|error| ApiError::Unprocessable(error.to_string()))?;
-        if prefix == self.event_id_prefix() { Ok(cursor) } else { Err(refusal(FollowError::StaleCursor)) }
+        if id == self.event_id(&cursor) { Ok(cursor) } else { Err(refusal(FollowError::StaleCursor)) }
     }
 
     async fn read_run(&self) -> Result<api::Run, ApiError> {
@@ -170,8 +174,8 @@ impl FeedRequest {
 
     /// Fails if the run, which has ended, lacks the stream that the caller has named.
     async fn check_stream(&self) -> Result<(), ApiError> {
-        let Some(name) = self.stream.as_ref().filter(|_| self.sees_payloads) else { return Ok(()) };
-        if self.deps.store.run_feeds().has_stream(self.owner.run, name).await? {
+        let Some(name) = &self.stream else { return Ok(()) };
+        if !self.sees_payloads || self.deps.store.run_feeds().has_stream(self.owner.run, name).await? {
             return Ok(());
         }
         let message = format!("the run has ended without a stream `{name}`, or retention has deleted its journal");
@@ -190,6 +194,11 @@ impl FeedRequest {
     }
 }
 
+/// Returns `true` if nothing can follow this state of a run. An operator may replay one that has failed.
+fn ends_feed(run: &api::Run) -> bool {
+    run.status.is_terminal() && run.status != RunStatus::Failed
+}
+
 fn refusal(error: FollowError) -> ApiError {
     match error {
         FollowError::Crowded => denied(ApiError::new(
@@ -198,7 +207,7 @@ fn refusal(error: FollowError) -> ApiError {
         )),
         FollowError::StaleCursor => ApiError::new(
             codes::CURSOR_EXPIRED,
-            "the cursor is of another run, or of events that have been deleted: start again without one",
+            "the cursor has been altered, is of another run, or its events have been deleted: start again without one",
         ),
         FollowError::Store(error) => error.into(),
     }
@@ -289,8 +298,7 @@ impl Feed {
         if self.sent_run.as_ref() == Some(&run) {
             return Ok(());
         }
-        // An operator may replay a run that has failed, which then goes on.
-        self.has_ended = run.status.is_terminal() && run.status != RunStatus::Failed;
+        self.has_ended = ends_feed(&run);
         if self.has_ended {
             self.request.check_stream().await?;
         }

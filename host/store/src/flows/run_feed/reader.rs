@@ -310,9 +310,11 @@ impl RunFeedReader {
         };
         let mut place = self.cursor.places[&number];
         if place.opened_at != stream.opened_at {
+            // After a rewind, even a first attempt can follow the text of another.
+            let is_repeated = stream.attempt > 1 || place.offset > 0;
             place = Place { opened_at: stream.opened_at, offset: 0 };
             self.cursor.places.insert(number, place);
-            if stream.attempt > 1 {
+            if is_repeated {
                 self.push(page, stream.reset(), 0);
             }
         }
