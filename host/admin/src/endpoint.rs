@@ -14,7 +14,6 @@
 //! - Tenants share a few threads for [large](Operation::large) responses, which bounds the memory and the CPU time
 //!   spent on building them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +23,6 @@ use axum::extract::{Extension, FromRequestParts, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use forebay_core::model::names::TenantName;
-use forebay_core::model::redact::quotable;
 use forebay_platform::env;
 use forebay_platform::quota::Quota;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
@@ -37,7 +35,7 @@ use crate::access::{AccessControl, denied, guard, reauthenticate};
 use crate::audit::{Audit, AuditDetails, RecentReads, check_quota, is_unaudited_dry_run};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
-use crate::extract::{Query, WaitTime, read_json};
+use crate::extract::{Query, WaitTime, check_query, read_json};
 use crate::operation::{Class, Content, Operation};
 use crate::responses::ResponseBudget;
 use crate::scope::{self, Caller, Role, Scope};
@@ -342,17 +340,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Rejects unknown and repeated query parameters.
     fn check_query(&self, parts: &Parts) -> Result<(), ApiError> {
-        let mut seen = BTreeSet::new();
-        for (name, _) in form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()) {
-            if !self.operation.has_query_parameter(&name) {
-                return Err(ApiError::Invalid(format!("unknown parameter `{}`", quotable(&name))));
-            }
-            if let Some(name) = seen.replace(name) {
-                return Err(ApiError::Invalid(format!("duplicate parameter `{name}`")));
-            }
-        }
-        Ok(())
+        check_query(&parts.uri, |name| self.operation.has_query_parameter(name))
     }
 }

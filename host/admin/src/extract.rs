@@ -5,6 +5,7 @@
 //! response in the OpenAPI document.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::str::FromStr;
@@ -17,13 +18,14 @@ use axum::response::{IntoResponse, Response};
 use forebay_api::{self as api, convert_whole_floats};
 use forebay_core::encoding;
 use forebay_core::model::names::{ParseNameError, TenantName};
+use forebay_core::model::redact::quotable;
 use forebay_core::model::time::Timestamp;
 use forebay_store::PageRequest;
 use forebay_supervisor::UploadPermit;
 use forebay_tenants::Listing;
 use forebay_wasm::PACK_BYTES_MAX;
 use http::request::Parts;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, Uri};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -140,6 +142,20 @@ impl<T: IntoParams> Describe for Query<T> {
     fn describe(operation: &mut Operation) {
         operation.parameters.extend(T::into_params(|| Some(ParameterIn::Query)));
     }
+}
+
+/// Rejects unknown and repeated query parameters.
+pub(crate) fn check_query(uri: &Uri, is_known: impl Fn(&str) -> bool) -> Result<(), ApiError> {
+    let mut seen = BTreeSet::new();
+    for (name, _) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
+        if !is_known(&name) {
+            return Err(ApiError::Invalid(format!("unknown parameter `{}`", quotable(&name))));
+        }
+        if let Some(name) = seen.replace(name) {
+            return Err(ApiError::Invalid(format!("duplicate parameter `{name}`")));
+        }
+    }
+    Ok(())
 }
 
 /// An integer parameter from 1 to `MAX`.
@@ -262,11 +278,18 @@ impl<Id: ToSchema> Page<Id> {
 impl Page<String> {
     /// Returns the range of resources to read, for cursors of the form `TENANT/NAME`. `TENANT` is empty for one that
     /// belongs to no tenant.
-    pub(crate) fn listing(&self, tenant: Option<TenantName>) -> Listing {
-        let after = self.after.as_ref().and_then(|after| after.split_once('/'));
-        let after = after.map(|(tenant, name)| (tenant.parse().ok(), name.to_owned()));
-        Listing { tenant, after, limit: self.lookahead() }
+    pub(crate) fn listing(&self, tenant: Option<TenantName>) -> Result<Listing, ApiError> {
+        let malformed = || ApiError::Unprocessable("`after` must be the `next` of the previous page".to_owned());
+        let after =
+            self.after.as_deref().map(|after| parse_resource_cursor(after).ok_or_else(malformed)).transpose()?;
+        Ok(Listing { tenant, after, limit: self.lookahead() })
     }
+}
+
+fn parse_resource_cursor(cursor: &str) -> Option<(Option<TenantName>, String)> {
+    let (tenant, name) = cursor.split_once('/')?;
+    let tenant = if tenant.is_empty() { None } else { Some(tenant.parse().ok()?) };
+    Some((tenant, name.to_owned()))
 }
 
 impl<Id: ToSchema> From<Page<Id>> for PageRequest<Id> {

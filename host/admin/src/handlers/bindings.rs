@@ -52,7 +52,7 @@ async fn list(
 ) -> Result<Paged<api::Binding>, ApiError> {
     let name = parse_shared(name)?;
     let services = deps.synced_services().await?;
-    let mut bound = services.resources().bound_tenants(&name, &page.listing(None));
+    let mut bound = services.resources().bound_tenants(&name, &page.listing(None)?);
     let next = page.cut(&mut bound, |tenant| format!("{tenant}/{name}"));
     let mut items = Vec::new();
     for tenant in &bound {

@@ -184,7 +184,7 @@ async fn list(
         return Ok(Paged(api::List { items, next: None }));
     }
     if status == Some(api::ConnectionStatus::Removed) {
-        let mut items = credentials.removed_connections(app.as_ref(), &page.listing(tenant));
+        let mut items = credentials.removed_connections(app.as_ref(), &page.listing(tenant)?);
         let next = page.cut(&mut items, |connection| {
             format!("{}/{}", connection.tenant, connection.id.as_ref().map(ToString::to_string).unwrap_or_default())
         });
@@ -192,7 +192,7 @@ async fn list(
         return Ok(Paged(api::List { items, next }));
     }
     let describe = |id: &CredentialId| credentials.connection(id).ok().filter(is_listed);
-    Ok(Paged(page_of(&services, tenant, app.as_ref(), &page, describe)))
+    Ok(Paged(page_of(&services, tenant, app.as_ref(), &page, describe)?))
 }
 
 async fn show(State(deps): Deps, target: Target) -> Reply<api::Connection> {

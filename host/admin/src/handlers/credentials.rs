@@ -248,18 +248,18 @@ pub(super) fn page_of<T>(
     name: Option<&CredentialName>,
     page: &Page<String>,
     describe: impl Fn(&CredentialId) -> Option<T>,
-) -> api::List<T> {
+) -> Result<api::List<T>, ApiError> {
     // A shared credential has no tenant, so its cursor begins with the slash.
     let cursor =
         |id: &CredentialId| format!("{}/{}", id.tenant.as_ref().map_or("", TenantName::as_str), id.resource_name());
-    let ids = services.tenants().credentials().ids(name, &Listing { limit: SCANNED_MAX, ..page.listing(tenant) });
+    let ids = services.tenants().credentials().ids(name, &Listing { limit: SCANNED_MAX, ..page.listing(tenant)? });
     let mut found = Vec::from_iter(ids.iter().filter_map(|id| Some((id, describe(id)?))).take(page.lookahead()));
     let mut next = page.cut(&mut found, |(id, _)| cursor(id));
     // The scan has stopped at its limit, so the page may be short although more follow.
     if next.is_none() && ids.len() == SCANNED_MAX {
         next = ids.last().map(cursor);
     }
-    api::List { items: found.into_iter().map(|(_, item)| item).collect(), next }
+    Ok(api::List { items: found.into_iter().map(|(_, item)| item).collect(), next })
 }
 
 async fn list(
@@ -273,7 +273,7 @@ async fn list(
         let Json(credential) = status(&services, id).ok()?;
         apps.is_none_or(|apps| apps == credential.app.is_some()).then_some(credential)
     };
-    let mut list = page_of(&services, tenant, name.as_ref(), &page, describe);
+    let mut list = page_of(&services, tenant, name.as_ref(), &page, describe)?;
     if apps == Some(true) {
         // Shared credentials come first, so there is no app after one of a tenant.
         list.next = list.next.filter(|cursor| cursor.starts_with('/'));

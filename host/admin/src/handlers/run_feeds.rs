@@ -17,7 +17,7 @@ use forebay_core::model::names::FeedName;
 use forebay_core::model::run_feed::{FeedGrant, FeedToken};
 use forebay_platform::listener::Connection;
 use forebay_store::{FeedOwner, RowId};
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -26,7 +26,7 @@ use crate::access::{denied, set_security_headers};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, JsonBody, Path, Query, Reply};
+use crate::extract::{Deps, JsonBody, Path, Query, Reply, check_query};
 use crate::feed::{FeedRequest, ShowRun, token_expired, too_many_readers};
 use crate::operation::{Content, JsonContent, Operation, get, post};
 use crate::run_access;
@@ -144,6 +144,7 @@ async fn follow_with_token(
     Path(id): Path<WorkItemId>,
     Query(TokenParameter { token }): Query<TokenParameter>,
     Query(position): Query<Position>,
+    uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let key = signing_key(&deps).await.map_err(|_| ApiError::NotServing)?;
@@ -154,6 +155,7 @@ async fn follow_with_token(
     if grant.expires_at <= deps.env.now() {
         return Err(denied(token_expired()));
     }
+    check_query(&uri, |name| name == "token" || Position::into_params(|| None).iter().any(|known| known.name == name))?;
     let feeds = Arc::clone(&deps.services()?.feeds);
     let slot = feeds.read_slot(None).await;
     let owner = find_owner(&deps, id).await?;

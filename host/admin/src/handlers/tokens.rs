@@ -61,7 +61,7 @@ async fn list(
     Query(TenantFilter { tenant }): Query<TenantFilter>,
     Query(page): Query<Page<String>>,
 ) -> Result<Paged<Token>, ApiError> {
-    let mut tokens = deps.synced_services().await?.resources().tokens(&page.listing(tenant));
+    let mut tokens = deps.synced_services().await?.resources().tokens(&page.listing(tenant)?);
     let cursor = |token: &Token| format!("{}/{}", token.tenant.as_ref().map_or("", TenantName::as_str), token.name);
     let next = page.cut(&mut tokens, cursor);
     Ok(Paged(api::List { items: tokens, next }))
