@@ -80,7 +80,8 @@ pub struct ScheduleUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(examples("30 8 * * MON-FRI", "@daily"))]
     pub cron: Option<String>,
-    /// The IANA time zone of the cron expression, which may be the manifest's. An empty one removes it.
+    /// The IANA time zone of the cron expression, which may be the manifest's. An empty one removes it, and so does a
+    /// change that leaves the schedule with a period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(examples("Asia/Tokyo"))]
     pub time_zone: Option<String>,

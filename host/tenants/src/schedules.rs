@@ -190,13 +190,18 @@ impl ResourceCache {
             });
             let own = overrides.entry(format!("{prefix}{}", id.name)).or_default();
             own.apply(update, author, self.env.now())?;
-            if update.time_zone.as_ref().is_some_and(|zone| !zone.is_empty())
+            // A time zone is kept only with a cron expression, which may be the tenant's or the manifest's.
+            if update.changes_timing()
+                && own.cron.is_none()
                 && let Some(declared) = manifest.schedule(&id.name)
             {
                 let inherited = connection.map(|_| self.schedule_override(id, None)).unwrap_or_default();
                 if let cadence @ Cadence::Every(_) = own.clone().within(inherited).cadence(&declared.cadence) {
-                    let reason = format!("`time_zone` has no effect without `cron`: the schedule ticks {cadence}");
-                    return Err(TenantError::Invalid(reason));
+                    if update.time_zone.as_ref().is_some_and(|zone| !zone.is_empty()) {
+                        let reason = format!("`time_zone` has no effect without `cron`: the schedule ticks {cadence}");
+                        return Err(TenantError::Invalid(reason));
+                    }
+                    own.time_zone = None;
                 }
             }
             Ok(Some(ResourceOp::Set(serde_json::json!(overrides).to_string())))

@@ -514,7 +514,7 @@ export interface components {
             /** Whether it is paused. If it has missed any ticks when it is resumed, it runs once. */
             paused?: boolean | null;
             /**
-             * The IANA time zone of the cron expression, which may be the manifest's. An empty one removes it.
+             * The IANA time zone of the cron expression, which may be the manifest's. An empty one removes it, and so does a change that leaves the schedule with a period.
              * @example Asia/Tokyo
              */
             time_zone?: string | null;
