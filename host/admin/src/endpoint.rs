@@ -189,7 +189,7 @@ impl Endpoint {
         let endpoint = Arc::clone(self);
         let own_caller = caller.clone();
         let mut own_parts = parts.clone();
-        limits.waits.read(caller, async move { endpoint.authorize(&own_caller, &mut own_parts).await }).await?;
+        limits.waits.read(caller, async move { endpoint.authorize(&own_caller, &mut own_parts, &[]).await }).await?;
         self.check_query(parts)?;
         wait_for_end(deps, scope::run_in_path(deps, parts).await?, duration).await?;
         Ok(Some(limits.waits.acquire_read_slot(caller).await))
@@ -217,7 +217,8 @@ impl Endpoint {
         // Audit entries count against a tenant's storage quota, so one that is far over it may not add more.
         check_quota(deps, operation, caller).map_err(denied)?;
         let is_read = parts.method.is_safe();
-        let authorized = self.authorize(caller, &mut parts).await;
+        let json = body.as_ref().map_or(&[][..], |body| &body.json);
+        let authorized = self.authorize(caller, &mut parts, json).await;
         let mut audit = Audit::new(deps, operation, caller, &parts);
         let tenant = match authorized {
             Ok(tenant) => tenant,
@@ -275,9 +276,9 @@ impl Endpoint {
     }
 
     /// Checks a request, and confines it to the caller's tenant. Returns the tenant that it concerns, if known.
-    async fn authorize(&self, caller: &Caller, parts: &mut Parts) -> Result<Option<TenantName>, ApiError> {
+    async fn authorize(&self, caller: &Caller, parts: &mut Parts, json: &[u8]) -> Result<Option<TenantName>, ApiError> {
         let Self { operation, deps, .. } = self;
-        operation.check(caller).map_err(denied)?;
+        operation.check_request(caller, parts.uri.query().unwrap_or_default(), json).map_err(denied)?;
         let needs_tenant = caller.tenant.is_some() || operation.audit.is_some() || caller.serves_customers();
         let tenant =
             if needs_tenant { scope::confine(deps, operation, caller, parts).await.map_err(denied)? } else { None };

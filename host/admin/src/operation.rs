@@ -371,6 +371,16 @@ impl Operation {
         caller.check(required_role, if self.admits_tenants() { self.scope } else { Scope::Host })
     }
 
+    /// Like [`Self::check`], but a refusal also names what the request's options need, since the operation's own role
+    /// would not be enough for those.
+    pub(crate) fn check_request(&self, caller: &Caller, query: &str, json: &[u8]) -> Result<(), ApiError> {
+        let Err(refusal) = self.check(caller) else { return Ok(()) };
+        match self.unmet_requirements(caller, query, json) {
+            Ok(Some(requirements)) => Err(ApiError::Forbidden(format!("{refusal}, and {requirements}"))),
+            Ok(None) | Err(_) => Err(refusal),
+        }
+    }
+
     /// Returns `true` if a tenant's token may call the operation, given its role.
     pub(crate) fn admits_tenants(&self) -> bool {
         self.class == Class::Public || tenant_rights::allows_operation(self.id)
@@ -378,17 +388,8 @@ impl Operation {
 
     /// Fails if the query or the JSON body sets an option that `caller` may not use.
     pub(crate) fn check_options(&self, caller: &Caller, query: &str, json: &[u8]) -> Result<(), ApiError> {
-        for option in self.options.iter().filter(|option| !option.allows(caller)) {
-            let is_set = if self.has_query_parameter(option.name) {
-                form_urlencoded::parse(query.as_bytes()).any(|(name, value)| name == option.name && value != "false")
-            } else {
-                let body: Value = serde_json::from_slice(json)
-                    .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
-                !matches!(body[option.name], Value::Null | Value::Bool(false))
-            };
-            if is_set {
-                return Err(ApiError::Forbidden(option.requirement()));
-            }
+        if let Some(requirements) = self.unmet_requirements(caller, query, json)? {
+            return Err(ApiError::Forbidden(requirements));
         }
         if caller.tenant.is_none() {
             return Ok(());
@@ -400,6 +401,24 @@ impl Operation {
             // This is a mistake, which no other token would avoid.
             Err(ApiError::Invalid(format!("unknown field or parameter `{}`", quotable(&name))))
         }
+    }
+
+    /// Says what `caller` lacks for each of the restricted options that a request sets, if anything.
+    fn unmet_requirements(&self, caller: &Caller, query: &str, json: &[u8]) -> Result<Option<String>, ApiError> {
+        let mut unmet = Vec::new();
+        for option in self.options.iter().filter(|option| !option.allows(caller)) {
+            let is_set = if self.has_query_parameter(option.name) {
+                form_urlencoded::parse(query.as_bytes()).any(|(name, value)| name == option.name && value != "false")
+            } else {
+                let body: Value = serde_json::from_slice(json)
+                    .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+                !matches!(body[option.name], Value::Null | Value::Bool(false))
+            };
+            if is_set {
+                unmet.push(option.requirement());
+            }
+        }
+        Ok((!unmet.is_empty()).then(|| unmet.join(", and ")))
     }
 
     /// Returns the request body and the responses other than errors.

@@ -130,7 +130,8 @@ impl Caller {
         if let Some(role) = role
             && !self.has_role(role)
         {
-            return Err(ApiError::Forbidden(format!("token `{}` lacks the role `{role}`", self.name)));
+            let tenants = if scope == Scope::Host && self.tenant.is_some() { " for all tenants" } else { "" };
+            return Err(ApiError::Forbidden(format!("token `{}` lacks the role `{role}`{tenants}", self.name)));
         }
         if scope == Scope::Host { self.require_host("use this operation: ask an operator") } else { Ok(()) }
     }

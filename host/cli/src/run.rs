@@ -14,7 +14,8 @@ use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
 
-pub(crate) use self::show::{format_ending, format_execution, format_refusals, format_signal};
+pub(crate) use self::show::{format_execution, format_refusals, format_signal};
+pub(crate) use self::step::format_ending;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_generation};

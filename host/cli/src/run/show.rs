@@ -5,21 +5,20 @@
 //! log. Other commands reuse the formatters.
 
 use std::fmt::{Display, Write as _};
-use std::time::Duration;
 
 use clap::Args;
 use forebay_api as api;
-use forebay_api::{RunStatus, StepState};
+use forebay_api::RunStatus;
 use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::message::MessageState;
 use forebay_core::model::step::StepKind;
 
+use super::step::{self, format_step};
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join_any, optional, plural,
-    sanitize, sanitize_indented,
+    sanitize,
 };
 
 /// Which part of which execution to show.
@@ -39,21 +38,33 @@ pub(crate) struct Options {
     step: Option<u32>,
 }
 
+impl Options {
+    /// The run's own ID selects its latest execution. The ID of a later execution selects that one.
+    fn execution_id(self, id: WorkItemId, run: &api::Run) -> WorkItemId {
+        if self.first {
+            run.id
+        } else if id == run.id {
+            run.execution_id
+        } else {
+            id
+        }
+    }
+}
+
 pub(super) async fn run(id: WorkItemId, options: Options, host: &HostArguments) -> Result<(), CliError> {
     let client = Client::new(host)?;
-    let response = client.get(&format!("/api/v1/runs/{id}")).await?;
-    let run: api::Run = response.json()?;
-    // The run's own ID selects its latest execution. The ID of a later execution selects that one.
-    let execution_id = if options.first {
-        run.id
-    } else if id == run.id {
-        run.execution_id
-    } else {
-        id
-    };
+    let path = format!("/api/v1/runs/{id}");
     if let Some(number) = options.step {
-        return super::step::show(&client, execution_id, number, host).await;
+        // A token that may not read the run is refused the step too, and only that refusal names all that it lacks.
+        let execution_id = match client.get_if_permitted(&path).await? {
+            Some(response) => options.execution_id(id, &response.json()?),
+            None => id,
+        };
+        return step::show(&client, execution_id, number, host).await;
     }
+    let response = client.get(&path).await?;
+    let run: api::Run = response.json()?;
+    let execution_id = options.execution_id(id, &run);
     let query = Query::new(format!("/api/v1/executions/{execution_id}"))
         .param("from_step", options.from_step)
         .param("from_child", options.from_child);
@@ -263,22 +274,6 @@ pub(crate) fn format_refusals(run: &api::Execution) -> Option<String> {
     (run.refused_step_count > 0).then(|| format!("the cancellation refused {steps}: a clean-up needs `compensate`"))
 }
 
-/// Formats how a step has ended, unless that is with a status or it is pending.
-pub(crate) fn format_ending(step: &api::Step) -> Option<String> {
-    Some(match (step.kind, step.state, &step.error) {
-        _ if step.refused => "refused, because the run was cancelled".to_owned(),
-        // The flow has stopped waiting for the step, as when it has lost a race, so this is not shown as a failure.
-        (_, StepState::Withdrawn, Some(error)) => error.message.clone(),
-        (.., Some(error)) => format!("{}: {}", error.kind, error.message),
-        (StepKind::Timer, ..) => "fired".to_owned(),
-        // A step that writes records has a status only if one of its conditions was not met.
-        (StepKind::Records, ..) if step.status.is_some() => "conflict, so nothing was written".to_owned(),
-        (_, StepState::Pending, _) => return None,
-        (_, StepState::Completed, _) if step.status.is_some() => return None,
-        (_, state, _) => state.as_str().replace('_', " "),
-    })
-}
-
 fn format_memory(usage: GuestUsage) -> String {
     format!("{} KiB of {} MiB", usage.memory_bytes >> 10, usage.memory_limit_bytes >> 20)
 }
@@ -329,67 +324,6 @@ fn format_wait(api::Wait { kind, target, key, .. }: &api::Wait) -> String {
         (StepKind::Wait, Some(key)) => format!("signal {target} (key {})", sanitize(key)),
         (StepKind::Call, _) => format!("child {target}"),
         _ => kind.to_string(),
-    }
-}
-
-/// Formats what a step does. Further lines have its outcome or what it is waiting for, and its failed attempts.
-pub(super) fn format_step(step: &api::Step) -> String {
-    let verb = step.method.as_deref().unwrap_or(step.kind.as_str());
-    let words = [verb, &step.target, step.path.as_deref().unwrap_or_default()];
-    let title = Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ");
-    let reused = if step.reused { " (reused from the replayed execution)" } else { "" };
-    let mut text = format!("step {:<3} {}{reused}\n", step.number, sanitize(title.trim_end()));
-    let _ = writeln!(text, "         {}", sanitize_indented(&format_outcome(step), 11));
-    if let Some(excerpt) = step.excerpt.as_deref().filter(|excerpt| !excerpt.is_empty()) {
-        let _ = writeln!(text, "         {}", sanitize(excerpt));
-    }
-    for api::Attempt { number, started_at, error, .. } in &step.failed_attempts {
-        let _ = writeln!(text, "         attempt {number} at {started_at}: {}", sanitize(&display_or(error, NONE)));
-    }
-    text
-}
-
-fn format_outcome(step: &api::Step) -> String {
-    let mut parts = vec![format_ending(step).unwrap_or_else(|| match (&step.waiting, step.status) {
-        (Some(waiting), _) => format_pending(step, waiting),
-        (None, Some(status)) => format!("HTTP {status}"),
-        (None, None) => step.state.to_string(),
-    })];
-    parts.extend(step.redirected_to.as_ref().map(|target| format!("redirected to {target}")));
-    parts.extend(step.blob.map(|blob| format!("body in {} ({} bytes)", blob.id, blob.size)));
-    let is_instant = step.refused || matches!(step.kind, StepKind::Timer | StepKind::Records | StepKind::Continue);
-    parts.extend(step.finished_at.map(|at| match is_instant {
-        true => format!("at {at}"),
-        false => format!("started {}, took {}", step.started_at, format_duration(at.since(step.started_at))),
-    }));
-    parts.extend(step.attempts.filter(|attempts| *attempts > 1).map(|attempts| plural(attempts, "attempt")));
-    let relation = if step.kind == StepKind::Continue { "as" } else { "child" };
-    parts.extend(step.child.as_ref().map(|child| format!("{relation} {} ({})", child.id, child.status)));
-    parts.extend(step.signal_id.map(|event| format!("signal {event}")));
-    parts.join("; ")
-}
-
-fn format_pending(
-    step: &api::Step,
-    api::StepProgress { state, eligible_at, last_error }: &api::StepProgress,
-) -> String {
-    // A request gets a message only if it has had to wait or is retried. Without one, it was sent at once.
-    let message = match step.message_id {
-        Some(message) => message,
-        None if step.kind == StepKind::Request => return format!("in flight since {}", step.started_at),
-        None => return format!("waiting since {} until {eligible_at}", step.started_at),
-    };
-    let due = if *state == MessageState::Publishing { String::new() } else { format!(", due {eligible_at}") };
-    let error = last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
-    format!("waiting: {state}{due}{error}; see `forebay message show {message}`")
-}
-
-fn format_duration(duration: Duration) -> String {
-    match duration.as_secs() {
-        0 => format!("{} ms", duration.as_millis()),
-        1..60 => format!("{:.1} s", duration.as_secs_f64()),
-        seconds @ 60..3_600 => format!("{} min {} s", seconds / 60, seconds % 60),
-        seconds => format!("{} h {} min", seconds / 3_600, seconds / 60 % 60),
     }
 }
 
