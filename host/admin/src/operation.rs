@@ -142,6 +142,14 @@ impl Content {
         matches!(self, Self::Json { schema, components } if declares(&json!([schema, components]), name))
     }
 
+    /// Returns `true` for a JSON object without required fields. A request may leave out such a body, which means `{}`.
+    pub(crate) fn is_optional(&self) -> bool {
+        let Self::Json { schema, components } = self else { return false };
+        let named = components.iter().find(|(name, _)| schema["$ref"] == format!("#/components/schemas/{name}"));
+        let schema = named.map_or_else(|| schema.clone(), |(_, schema)| json!(schema));
+        schema["type"] == "object" && schema["required"].is_null()
+    }
+
     /// Returns a JSON object whose fields the document does not list.
     pub(crate) fn any_object(name: &str, description: &str) -> Self {
         Self::inline(json!({"title": name, "description": description, "type": "object", "additionalProperties": true}))
