@@ -55,6 +55,9 @@ pub struct Run {
     pub execution_id: WorkItemId,
     /// ID of the run that has taken its event into a batch. This one is then `ignored`.
     pub collected_by: Option<WorkItemId>,
+    /// ID of the run for which it was skipped, or that has replaced or superseded it. This one is then `ignored`, or
+    /// is cancelled if it had started.
+    pub displaced_by: Option<WorkItemId>,
 }
 
 /// What a run waits for. If it waits for several steps, this is a request that is held or failing, or else the first step.

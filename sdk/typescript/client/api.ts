@@ -409,6 +409,8 @@ export interface components {
             connection: components["schemas"]["ConnectionId"] | null;
             /** When it was started. */
             created_at: components["schemas"]["Timestamp"];
+            /** ID of the run for which it was skipped, or that has replaced or superseded it. This one is then `ignored`, or is cancelled if it had started. */
+            displaced_by: components["schemas"]["RunId"] | null;
             /** Why it has failed, or why its flow will be tried again. */
             error: components["schemas"]["Failure"] | null;
             /** ID of its latest execution, which has the steps and the log. */

@@ -112,6 +112,8 @@ pub(super) fn format_run(run: &api::Run) -> String {
         ("progress", optional(&run.progress)),
         ("result", optional(&run.result)),
         ("error", optional(&run.error)),
+        ("collected by", optional(&run.collected_by)),
+        ("displaced by", optional(&run.displaced_by)),
         ("tenant", Some(&run.tenant)),
         ("connection", optional(&run.connection)),
         ("pack", Some(&run.pack)),

@@ -244,6 +244,7 @@ async fn next_tick_passes_a_held_run_which_then_leaves_the_state_alone() -> anyh
     }
     host.env.forebay(&format!("message resolve {message} --as retry")).await?;
     host.ended(&first, "succeeded").await?;
+    assert_eq!(host.env.api("GET", &format!("runs/{first}"), Value::Null).await?["displaced_by"], Value::Null);
     let state = host.begin_ordered("poll", json!(["get_state"])).await?;
     assert_eq!(host.results(&state).await?, ["2"]);
     Ok(())

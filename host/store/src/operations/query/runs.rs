@@ -60,6 +60,8 @@ use crate::queue::postponements::is_postponed;
 /// `own` is the requested WorkItem. `later` is the latest of its chain, which has neither continued nor been replayed
 /// after a failure, unless that is the first. `work_item` is thus the latest in either case. A successor's Event has
 /// the flow with which the chain began in `chain_route`.
+///
+/// A run that a tick has passed has `is_skipped`, and a marker in `superseded_by` (see `flows::passed_runs`).
 pub(crate) const RUN: &str = "
     SELECT own.id AS requested_id, own.event_id AS requested_event,
         coalesce(work_item.chain_id, work_item.id) AS id, work_item.id AS execution_id,
@@ -71,8 +73,10 @@ pub(crate) const RUN: &str = "
         coalesce(first_item.origin, work_item.origin) AS first_origin, coalesce(first_event.dedup_key, '') AS first_key,
         first_receipt.generation AS accepted_by, first_item.generation AS executed_by,
         work_item.ordinal AS item_ordinal, work_item.created_at AS item_created_at, work_item.accounts,
-    work_item.source_rules IS NOT NULL AS has_rules,
-    CASE WHEN work_item.is_collected = 1 THEN work_item.superseded_by END AS collected_by
+        work_item.source_rules IS NOT NULL AS has_rules,
+        CASE WHEN work_item.is_collected = 1 THEN work_item.superseded_by END AS collected_by,
+        CASE WHEN coalesce(work_item.is_collected, 0) = 0 AND work_item.is_skipped = 0
+            THEN work_item.superseded_by END AS displaced_by
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     LEFT JOIN work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
         AND later.is_continued = 0 AND (later.state <> {dead} OR later.replayed_at IS NULL)
@@ -748,6 +752,7 @@ from_row!(|row| Run {
     finished_at,
     execution_id,
     collected_by,
+    displaced_by,
 });
 
 from_row!(|row| ListedRun {

@@ -45,6 +45,8 @@ async fn finish_claims_latest_and_supersedes_the_rest() {
         let row = fixture.store.queries().work_item(superseded).await.unwrap().unwrap();
         assert_eq!((row.status, row.attempt), (RunStatus::Ignored, 0));
         assert_eq!(row.note, Some(format!("superseded by {latest}")));
+        let run = fixture.store.queries().run(superseded).await.unwrap().unwrap().listed.run;
+        assert_eq!(run.displaced_by, Some(latest));
     }
     assert!(fixture.claim(10).await.is_empty());
 

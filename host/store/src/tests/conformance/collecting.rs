@@ -221,6 +221,9 @@ async fn replaced_run_compensates_before_the_newest_starts() {
     assert_eq!(fixture.store.runs().replaced_requests().await.unwrap(), [stored[0].message]);
     assert_eq!(outcomes(&fixture, first).await[1], "run_cancelled");
     assert_eq!(show(&fixture, superseded).await.status, RunStatus::Ignored);
+    for run in [first, superseded] {
+        assert_eq!(show(&fixture, run).await.displaced_by, Some(newest));
+    }
     let compensating = claim_due(&fixture).await;
     assert_eq!((ids(&compensating), compensating[0].cancellation), (vec![first], Cancellation::Requested));
     fixture.finish(&compensating[0], done(vec![])).await;
@@ -394,6 +397,8 @@ async fn every_event_is_taken_once_and_in_time_or_skipped() {
             let run = show(&fixture, *id).await;
             assert_eq!(run.collected_by, takers.get(&event).copied().filter(|taker| taker != id), "{rules:?}");
             assert_eq!(run.status == RunStatus::Ignored, takers.get(&event) != Some(id), "{rules:?}");
+            let is_displaced = run.status == RunStatus::Cancelled || !takers.contains_key(&event);
+            assert_eq!(run.displaced_by.is_some(), is_displaced, "{rules:?}");
         }
         let may_skip = rules.when_running == WhenRunning::Skip || *rules == REPLACING;
         assert_eq!(takers.len() < events.len(), may_skip, "{rules:?}");
