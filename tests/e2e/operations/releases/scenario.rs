@@ -5,6 +5,8 @@
 //!
 //! The last segment of a step's path says when it is sent: `before` the kill, `after` it, or, if it is `held`, both.
 
+mod live;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -58,6 +60,8 @@ destinations = ["api", "crm"]
 flows = ["child"]
 build.kind = "{kind}"
 settings.value = ""
+settings.on_tick = '{{"ops": []}}'
+schedules = [{{ name = "digest", cron = "0 0 1 7 *" }}]
 limits.fuel = 1_000_000_000_000
 state.max_kib = 1
 
@@ -178,6 +182,7 @@ pub(super) async fn populate(site: &Site) -> anyhow::Result<Value> {
         .await?;
     site.call("POST shards/0/checkpoint", Value::Null).await?;
 
+    let live = live::populate(site).await?;
     let mut runs = Vec::new();
     for pack in PACKS.into_iter().rev() {
         site.signal("acme", pack, "early").await?;
@@ -207,7 +212,7 @@ pub(super) async fn populate(site: &Site) -> anyhow::Result<Value> {
     drop(requests);
     Ok(json!({
         "token": token, "runs": runs, "callbacks": callbacks, "idempotent_message": scheduled, "keys": keys(site),
-        "expected": expected,
+        "expected": expected, "live": live,
     }))
 }
 
@@ -261,6 +266,9 @@ pub(super) async fn finish(site: &Site, recording: &Value) -> anyhow::Result<()>
 
     resend_held_writes(site, recording).await?;
     release_work(site, recording).await?;
+    if let Some(live) = recording.get("live") {
+        live::finish(site, live).await?;
+    }
     let is_finished = |stats: &Value| {
         let runs = ["queued", "running", "waiting", "retrying"].map(|status| count(stats, "runs", status));
         let unsent = |kind| ["scheduled", "publishing", "retrying"].map(|state| count(stats, kind, state));
