@@ -13,9 +13,8 @@ use std::time::Duration;
 
 use forebay_api as api;
 use forebay_core::health::{Finding, SECRETS_CHECK};
-use forebay_core::model::account::Owner;
 use forebay_core::model::anomaly::Anomaly;
-use forebay_core::model::connection::ConnectionState;
+use forebay_core::model::connection::{ConnectionState, Owner};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};

@@ -6,7 +6,7 @@
 
 use clap::Args;
 use forebay_api as api;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_core::model::time::CLOCK_TOLERANCE;
 
 use super::client::{Client, HostArguments};
 use super::doctor::format_table;

@@ -31,23 +31,18 @@
 //! clock that is a day ahead from an outage of a day. It believes the clock, because it must recover without an
 //! operator.
 
-mod history;
-
 use std::time::Duration;
 
 use macro_rules_attribute::apply;
 
-pub use self::history::{AcceptedJump, JumpHistory};
 use crate::health::Finding;
+use crate::model::clock_history::{AGREEMENT, AcceptedJump, JumpHistory};
 use crate::model::ids::HostId;
-use crate::model::time::Timestamp;
+use crate::model::time::{CLOCK_TOLERANCE, Timestamp};
 use crate::named_enum;
-use crate::watchdog::CLOCK_TOLERANCE;
 
 /// A change of up to this size, such as a leap second, is no jump. The trusted time simply follows it.
 pub const JUMP_MIN: Duration = Duration::from_secs(2);
-/// Two clocks agree if they are this close.
-const AGREEMENT: Duration = Duration::from_secs(1);
 /// If both clocks make the same jump, the wait for its acceptance is divided by this. The jump is not accepted at once,
 /// because the host and the database may share one clock.
 const JOINT_JUMP_DIVISOR: u32 = 10;

@@ -4,7 +4,8 @@
 //! batch read fetches data for several runs before their flows begin.
 //!
 //! [`Scope`] decides where a request and its redirects may go, and [`Verdict`] what a response means, unless one of
-//! the destination's [`ResponseRule`]s matches it. The loop that applies them is `forebay_tenants::exchange`.
+//! the destination's [rules](crate::model::response_rule) matches it. The loop that applies them is
+//! `forebay_tenants::exchange`.
 
 mod delay;
 mod rule;
@@ -12,6 +13,5 @@ mod scope;
 mod verdict;
 
 pub use self::delay::{parse_time, retry_after, server_time};
-pub use self::rule::{PREFIX_BYTES_MAX, ResponseMeaning, ResponseRule, RuleError};
 pub use self::scope::{Hop, REDIRECTS_MAX, RedirectError, Redirects, Scope, TargetError, sibling_base};
 pub use self::verdict::Verdict;

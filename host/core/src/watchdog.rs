@@ -26,10 +26,6 @@ const UNREADY_AFTER: Duration = Duration::from_secs(30);
 /// Longest pause between two repairs. The pause is reset after this long without a stall.
 const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
-/// Difference from which the watchdog reports a wrong clock. For example, a lease that ends this much later than any
-/// lease could was written by a clock that was ahead.
-pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(30);
-
 /// A place where due work can be left waiting.
 #[apply(named_enum!)]
 pub enum Stage {

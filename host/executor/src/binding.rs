@@ -9,8 +9,10 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use forebay_core::model::account::{AccountStamp, BindError, Choice, Owner};
-use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionNumber, ConnectionState};
+use forebay_core::model::account::{AccountStamp, BindError};
+use forebay_core::model::connection::{
+    Choice, ConnectionEntry, ConnectionId, ConnectionNumber, ConnectionState, Owner,
+};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::journal::{Effect, JournalUpdate};
 use forebay_core::model::message::NewMessage;

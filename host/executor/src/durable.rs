@@ -13,9 +13,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::clock::JumpHistory;
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::clock_history::JumpHistory;
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass, truncate_message};

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::http::{Hop, PREFIX_BYTES_MAX, Redirects, Verdict};
+use forebay_core::http::{Hop, Redirects, Verdict};
 use forebay_core::model::destination::{Destination, HttpTarget, STEP_TIMEOUT_SETTINGS};
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::query::{QUERY_HEADER, forwarded};
+use forebay_core::model::response_rule::PREFIX_BYTES_MAX;
 use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
 use forebay_platform::offload;

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::http::ResponseMeaning;
 use forebay_core::lanes;
 use forebay_core::model::connection::AccountError;
 use forebay_core::model::destination::DeliveryPolicy;
@@ -16,6 +15,7 @@ use forebay_core::model::failure;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
+use forebay_core::model::response_rule::ResponseMeaning;
 use forebay_core::model::retry::{RetryPolicy, outage_wait_max};
 use forebay_core::model::step::{StepError, StepErrorKind};
 use forebay_core::model::time::Timestamp;

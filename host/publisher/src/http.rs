@@ -25,13 +25,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::http::{Hop, ResponseMeaning};
+use forebay_core::http::Hop;
 use forebay_core::model::destination::{Destination, HttpTarget};
 use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::form_lists::add_brackets;
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::response_rule::ResponseMeaning;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_platform::env::{self, Env};

@@ -8,14 +8,14 @@
 use std::time::Duration;
 
 use forebay_core::http::Verdict;
-use forebay_core::model::destination::{DEFAULT_DELIVERY_POLICY, StepTimeouts};
+use forebay_core::model::destination::DEFAULT_DELIVERY_POLICY;
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::{StepOutcome, step_error};
 use forebay_core::model::message::{
     AfterAttempt, AttemptCompletion, Lifecycle, MessageState, NewMessage, Outcome, UncertainPolicy,
 };
-use forebay_core::model::step::{StepCall, StepError};
+use forebay_core::model::step::{StepCall, StepError, StepTimeouts};
 use forebay_core::model::time::Timestamp;
 use http::{HeaderMap, StatusCode};
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::{ConnectionInput, Execution, RunStatus};
-use forebay_core::model::account::Owner;
+use forebay_core::model::connection::Owner;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::ConnectionFlows;

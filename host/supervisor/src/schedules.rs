@@ -24,8 +24,7 @@ use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::ScheduleState;
-use forebay_core::model::account::Owner;
-use forebay_core::model::connection::StorageScope;
+use forebay_core::model::connection::{Owner, StorageScope};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Cadence, GenerationNumber};
 use forebay_core::model::tenant::TenantState;

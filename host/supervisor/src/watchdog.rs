@@ -25,9 +25,9 @@ use forebay_api::ScheduleState;
 use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_core::model::work_item::WorkState;
-use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
+use forebay_core::watchdog::{Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
 use forebay_platform::env;
 use forebay_platform::job::Job;
 use forebay_store::{

@@ -20,11 +20,10 @@ use std::borrow::Cow;
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
-use forebay_core::http::{
-    Hop, PREFIX_BYTES_MAX, RedirectError, Redirects, ResponseMeaning, ResponseRule, Scope, Verdict,
-};
+use forebay_core::http::{Hop, RedirectError, Redirects, Scope, Verdict};
 use forebay_core::model::destination::HttpTarget;
 use forebay_core::model::message::fold_header;
+use forebay_core::model::response_rule::{PREFIX_BYTES_MAX, ResponseMeaning, ResponseRule};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::{self, HostPattern};
 use forebay_platform::outbound::{BodyError, DecodedBody, USER_AGENT};

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forebay_core::model::account::Owner;
-use forebay_core::model::connection::ConnectionEntry;
+use forebay_core::model::connection::{ConnectionEntry, Owner};
 use forebay_store::ResourceKey;
 
 use crate::entry::Entry;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use forebay_core::model::account::Owner;
 use forebay_core::model::change_log::ChangeLog;
+use forebay_core::model::connection::Owner;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;

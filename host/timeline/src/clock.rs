@@ -26,8 +26,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use forebay_core::clock::WallTime;
-use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_platform::env::Env;
 use forebay_store::{DatabaseTime, Store};
 use tokio::sync::watch;

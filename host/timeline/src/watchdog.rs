@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
-use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, STALL_AFTER, Stage, Stopwatch};
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
+use forebay_core::watchdog::{Overdue, ROUND_INTERVAL, RepairBackoff, STALL_AFTER, Stage, Stopwatch};
 use forebay_store::{MessageScan, Overview, ShardId, ShardProgress, Store, StoreError, StoreTime, WatchedMessage};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;

@@ -7,7 +7,8 @@
 //! - A pointer selects the same value as [`Value::pointer`].
 //! - In a document that is cut short, it selects that value or nothing, but never a part of it.
 
-use forebay_core::http::{PREFIX_BYTES_MAX, ResponseMeaning, ResponseRule, Verdict};
+use forebay_core::http::Verdict;
+use forebay_core::model::response_rule::{PREFIX_BYTES_MAX, ResponseMeaning, ResponseRule};
 use forebay_core::pointer::find_in_prefix;
 use serde_json::Value;
 

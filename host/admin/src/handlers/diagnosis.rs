@@ -15,8 +15,7 @@ use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, ShardId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, is_resolvable};
 use forebay_core::model::tenant::TenantState;
-use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_publisher::CAPABILITY_LOST;
 use forebay_store::{BlockedLane, StoredMessage, UNSEQUENCED};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
-use forebay_core::model::account::Owner;
+use forebay_core::model::connection::Owner;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Cadence, Manifest, Schedule};
 use forebay_platform::offload;

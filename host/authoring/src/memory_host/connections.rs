@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, bail};
-use forebay_core::model::account::{AccountStamp, Accounts, Owner};
-use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionNumber, Identity, Roster, Transition};
+use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::connection::{
+    ConnectionEntry, ConnectionId, ConnectionNumber, Identity, Owner, Roster, Transition,
+};
 use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName};
 
 /// The rosters by app.

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::account::Owner;
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::connection::Owner;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::header::Header;

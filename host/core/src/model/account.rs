@@ -18,54 +18,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::connection::{ConnectionId, ConnectionNumber, Roster, StorageScope};
+use super::connection::{AppAccounts, Choice, ConnectionId, ConnectionNumber, Owner, Roster, StorageScope};
 use super::names::{ConnectionName, CredentialName};
 
 /// Number of connections that the requests of one run can name. Each is a part of its stamp.
 pub const NAMED_CONNECTIONS_MAX: usize = 64;
-
-/// The connection whose webhook, schedule or flow has caused some work, or for which that was started.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Owner {
-    /// Its ID.
-    pub connection: ConnectionId,
-    /// Its latest grant at that time.
-    pub grant: u32,
-    /// Whether its name was `default`.
-    pub is_default: bool,
-    /// Whether a disconnect flow has caused the work, which may then use no later grant.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_disconnecting: bool,
-}
-
-/// The connection that work uses at an app if it names none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Choice {
-    /// The tenant's only one.
-    Only(ConnectionNumber),
-    /// None, because the tenant has several.
-    Several,
-}
-
-/// What new work needs to know of a [`Roster`]. Its size does not depend on the number of connections.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct AppAccounts {
-    /// `None` while nothing is connected.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub connection: Option<Choice>,
-    /// The connection named `default`, which may be disconnected.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub default: Option<ConnectionNumber>,
-}
-
-impl AppAccounts {
-    /// Returns the `default` of some work if that has lost its name. The work can read its records, and must not take
-    /// them to the account that has replaced it.
-    fn replaced_default(&self, now: &Self) -> Option<Choice> {
-        if self.default == now.default { None } else { self.default.map(Choice::Only) }
-    }
-}
 
 /// A tenant's [`AppAccounts`], by app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,17 +232,5 @@ impl AccountStamp {
             Some(Choice::Only(number)) => number == connection.number,
             Some(Choice::Several) | None => true,
         })
-    }
-}
-
-impl Owner {
-    /// Returns the scope of the ordering lanes and timers of its runs.
-    pub fn lane_scope(&self) -> StorageScope {
-        if self.is_default { StorageScope::Tenant } else { StorageScope::Connection(self.connection.clone()) }
-    }
-
-    /// Returns the [scope of its keys](StorageScope::of_keys).
-    pub fn key_scope(&self) -> StorageScope {
-        StorageScope::of_keys(&self.connection)
     }
 }

@@ -19,7 +19,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::account::{AppAccounts, Choice, Owner};
 use super::names::{ConnectionName, CredentialName, SecretName};
 use super::redact::quotable;
 use crate::text::{string_schema, text_form};
@@ -120,6 +119,61 @@ impl FromStr for StorageScope {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text.is_empty() { Ok(Self::Tenant) } else { text.parse().map(Self::Connection) }
+    }
+}
+
+/// The connection whose webhook, schedule or flow has caused some work, or for which that was started.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Owner {
+    /// Its ID.
+    pub connection: ConnectionId,
+    /// Its latest grant at that time.
+    pub grant: u32,
+    /// Whether its name was `default`.
+    pub is_default: bool,
+    /// Whether a disconnect flow has caused the work, which may then use no later grant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_disconnecting: bool,
+}
+
+impl Owner {
+    /// Returns the scope of the ordering lanes and timers of its runs.
+    pub fn lane_scope(&self) -> StorageScope {
+        if self.is_default { StorageScope::Tenant } else { StorageScope::Connection(self.connection.clone()) }
+    }
+
+    /// Returns the [scope of its keys](StorageScope::of_keys).
+    pub fn key_scope(&self) -> StorageScope {
+        StorageScope::of_keys(&self.connection)
+    }
+}
+
+/// The connection that work uses at an app if it names none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Choice {
+    /// The tenant's only one.
+    Only(ConnectionNumber),
+    /// None, because the tenant has several.
+    Several,
+}
+
+/// What new work needs to know of a [`Roster`]. Its size does not depend on the number of connections.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AppAccounts {
+    /// `None` while nothing is connected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<Choice>,
+    /// The connection named `default`, which may be disconnected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default: Option<ConnectionNumber>,
+}
+
+impl AppAccounts {
+    /// Returns the `default` of some work if that has lost its name. The work can read its records, and must not take
+    /// them to the account that has replaced it.
+    pub(super) fn replaced_default(&self, now: &Self) -> Option<Choice> {
+        if self.default == now.default { None } else { self.default.map(Choice::Only) }
     }
 }
 

@@ -4,20 +4,22 @@
 //! Messages wait for a destination in lanes, of which each tenant has its own. The lanes are spread over shards. Steps
 //! wait in the same lanes as messages do.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::destination_lane::Ordering;
 use super::hash::fnv1a;
-use super::idempotence::Idempotence;
+use super::idempotence::{Idempotence, Repetition};
 use super::message::UncertainPolicy;
 use super::names::{CredentialName, DestinationName, SecretName, TypePattern};
 use super::rate_limit::RateLimit;
+use super::response_rule::ResponseRule;
 use super::retry::RetryPolicy;
 use super::sql::SqlTarget;
-use super::url::HostPattern;
-use crate::http::ResponseRule;
+use super::step::{StepCall, StepTimeouts};
+use super::url::{self, HostPattern};
 
 /// Maximum number of shared destinations created through the API, including removed ones that still have messages.
 pub const API_DESTINATIONS_MAX: usize = 1_024;
@@ -262,6 +264,26 @@ impl HttpTarget {
             direct_calls: false,
         }
     }
+
+    /// Classifies a step. `base` is the tenant's base URL for the destination.
+    pub fn repetition(&self, call: &StepCall, body: &[u8], base: &http::Uri) -> Repetition {
+        if self.repeats_all || call.method.is_safe() || call.options.is_idempotent {
+            return Repetition::Safe;
+        }
+        let path = if url::is_absolute(&call.path) {
+            url::parse(&call.path).ok().and_then(|url| url::relative_to(base, &url)).map(Cow::Owned)
+        } else {
+            Some(Cow::Borrowed(call.path.as_str()))
+        };
+        // A server outside the base URL does not even get the key.
+        let Some(path) = path else {
+            return if call.method.is_idempotent() { Repetition::Safe } else { Repetition::Unsafe };
+        };
+        if self.idempotence.is_safe(&call.method, &path, body) {
+            return Repetition::Safe;
+        }
+        self.idempotence.key_lifetime.or(call.options.key_lifetime).map_or(Repetition::Unsafe, Repetition::Keyed)
+    }
 }
 
 /// The settings of a destination that are copied into a step when it is stored. The step keeps them even if the
@@ -329,21 +351,7 @@ pub const STEP_TIMEOUT_SETTINGS: &str =
     "the step's `timeout`, or else the destination's `timeout_ms` in pack.toml or its `deadline_ms` on the host";
 
 /// Default timeout of one attempt.
-pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
-
-/// The timeouts of the steps for which the pack sets none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StepTimeouts {
-    /// For a safe method, such as `GET`.
-    pub read: Duration,
-    /// For any other method.
-    pub write: Duration,
-}
-
-impl StepTimeouts {
-    /// A write that is cut off is either held or paid for twice, so it gets as long as a language model needs.
-    pub const DEFAULT: Self = Self { read: DEFAULT_DEADLINE, write: Duration::from_secs(300) };
-}
+pub const DEFAULT_DEADLINE: Duration = StepTimeouts::DEFAULT.read;
 
 /// Policy for timers, which are messages to a pack itself. When one is due, it is *handed off*: a transaction starts or
 /// wakes a run, and no request is sent.

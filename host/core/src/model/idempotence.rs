@@ -4,20 +4,16 @@
 //! its method is idempotent, or somebody who knows the API has declared it safe: the operator or a preset, the pack's
 //! manifest, or the request itself. A declaration is about the API, and so covers nothing outside the base URL.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use http::{Method, Uri};
+use http::Method;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::destination::HttpTarget;
 use super::redact::quotable;
-use super::step::StepCall;
 use super::time::Timestamp;
-use super::url;
 
 /// The header with which a guest declares one request idempotent. The host removes it.
 ///
@@ -42,28 +38,6 @@ impl Repetition {
     /// Returns `true` if the API may have forgotten the key by `at`.
     pub fn has_lapsed(self, first_attempt: Timestamp, at: Timestamp) -> bool {
         matches!(self, Self::Keyed(lifetime) if first_attempt + lifetime <= at)
-    }
-}
-
-impl HttpTarget {
-    /// Classifies a step. `base` is the tenant's base URL for the destination.
-    pub fn repetition(&self, call: &StepCall, body: &[u8], base: &Uri) -> Repetition {
-        if self.repeats_all || call.method.is_safe() || call.options.is_idempotent {
-            return Repetition::Safe;
-        }
-        let path = if url::is_absolute(&call.path) {
-            url::parse(&call.path).ok().and_then(|url| url::relative_to(base, &url)).map(Cow::Owned)
-        } else {
-            Some(Cow::Borrowed(call.path.as_str()))
-        };
-        // A server outside the base URL does not even get the key.
-        let Some(path) = path else {
-            return if call.method.is_idempotent() { Repetition::Safe } else { Repetition::Unsafe };
-        };
-        if self.idempotence.is_safe(&call.method, &path, body) {
-            return Repetition::Safe;
-        }
-        self.idempotence.key_lifetime.or(call.options.key_lifetime).map_or(Repetition::Unsafe, Repetition::Keyed)
     }
 }
 

@@ -51,7 +51,7 @@ pub use self::repeats::WriteIdentity;
 pub use self::replay::{EarlierSuccess, ReplayTerms};
 pub use self::seniority::SENIORITY_STEPS_MIN;
 pub use self::timer::NOT_IN_FLIGHT;
-use super::account::Owner;
+use super::connection::Owner;
 use super::destination::StepTerms;
 use super::header::Header;
 use super::ids::{MessageId, WorkItemId};

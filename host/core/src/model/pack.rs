@@ -295,8 +295,8 @@ impl Manifest {
 
     /// Returns the URL of each route for `tenant`, on a host whose intake listener is reached at `base`.
     ///
-    /// A connection with a [lane `scope`](super::account::Owner::lane_scope) of its own also has its own URL for each
-    /// registered route.
+    /// A connection with a [lane `scope`](super::connection::Owner::lane_scope) of its own also has its own URL for
+    /// each registered route.
     pub fn route_urls(&self, base: &str, tenant: &TenantName, scope: &StorageScope) -> BTreeMap<String, String> {
         let mut urls = BTreeMap::new();
         for route in &self.routes {

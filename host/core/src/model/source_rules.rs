@@ -17,9 +17,8 @@ use utoipa::ToSchema;
 
 use super::ids::WorkItemId;
 use super::names::RouteName;
-use super::time::Timestamp;
+use super::time::{CLOCK_TOLERANCE, Timestamp};
 use crate::named_enum;
-use crate::watchdog::CLOCK_TOLERANCE;
 
 /// Maximum size of the bodies and headers of a batch. A larger event is a batch by itself.
 pub const BATCH_BYTES_MAX: u64 = 2 << 20;

@@ -14,7 +14,6 @@ use sha2::{Digest, Sha256};
 
 use super::blob::{Attachment, Blob};
 use super::connection::ConnectionId;
-use super::destination::StepTimeouts;
 use super::header::Header;
 use super::names::{DestinationName, FeedName, RouteName, SecretName};
 use super::signal::SignalAddress;
@@ -473,6 +472,20 @@ pub struct StepTag {
     pub throttles_lane: bool,
     /// Whether the message is the step's [timer](StepKind::has_timer), rather than its request.
     pub is_timer: bool,
+}
+
+/// The timeouts of the steps for which the pack sets none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepTimeouts {
+    /// For a safe method, such as `GET`.
+    pub read: Duration,
+    /// For any other method.
+    pub write: Duration,
+}
+
+impl StepTimeouts {
+    /// A write that is cut off is either held or paid for twice, so it gets as long as a language model needs.
+    pub const DEFAULT: Self = Self { read: Duration::from_secs(15), write: Duration::from_secs(300) };
 }
 
 /// The step-specific fields of a message's payload. A timer uses only the tag.

@@ -11,6 +11,10 @@ use utoipa::openapi::{KnownFormat, SchemaFormat};
 
 use crate::text::{string_schema, text_form};
 
+/// Difference from which the watchdog reports a wrong clock. For example, a lease that ends this much later than any
+/// lease could was written by a clock that was ahead.
+pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(30);
+
 /// Milliseconds since the Unix epoch, ignoring leap seconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(i64);

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::clock::{ClockJumps, ClockName, JumpEvent, JumpHistory, JumpReport, PendingJump, Reading, WallTime};
+use forebay_core::clock::{ClockJumps, ClockName, JumpEvent, JumpReport, PendingJump, Reading, WallTime};
+use forebay_core::model::clock_history::JumpHistory;
 use parking_lot::Mutex;
 
 /// Protects a host from jumps of its clocks. Clones share state. The default believes every reading.

@@ -19,19 +19,19 @@ use std::str::FromStr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use forebay_core::http::ResponseRule;
 use forebay_core::model::destination::{
     ADAPTIVE_LIMIT_MAX, AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER,
-    DEFAULT_ORDERING, DESTINATION_SHARE_DIVISOR, Destination, HttpTarget, LaneLimits, OWNED_ORDERING, StepTimeouts,
-    Target,
+    DEFAULT_ORDERING, DESTINATION_SHARE_DIVISOR, Destination, HttpTarget, LaneLimits, OWNED_ORDERING, Target,
 };
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::idempotence::{Idempotence, IdempotentRequests};
 use forebay_core::model::message::{UncertainPolicy, fold_header, is_privileged_header};
 use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::redact::quotable;
+use forebay_core::model::response_rule::ResponseRule;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::sql::SqlTarget;
+use forebay_core::model::step::StepTimeouts;
 use forebay_core::model::url::{self, HostPattern, UrlError};
 use forebay_sql::destination::{Family, ServerAddress};
 use forebay_tenants::ApiPreset;

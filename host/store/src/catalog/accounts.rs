@@ -3,7 +3,8 @@
 //! They are one column of the tenant's row, so a query that needs them selects that along with its own, and they cost
 //! no statement. [`super::connections`] keeps them in step with the tenant's connections.
 
-use forebay_core::model::account::{Accounts, AppAccounts};
+use forebay_core::model::account::Accounts;
+use forebay_core::model::connection::AppAccounts;
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_sql::{SqlError, query};
 

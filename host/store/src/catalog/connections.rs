@@ -13,9 +13,8 @@ pub(crate) mod notices;
 use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_api::ConnectionCause;
-use forebay_core::model::account::Owner;
 use forebay_core::model::connection::{
-    ConnectionEntry, ConnectionId, ConnectionNumber, Roster, StorageScope, Transition,
+    ConnectionEntry, ConnectionId, ConnectionNumber, Owner, Roster, StorageScope, Transition,
 };
 use forebay_core::model::names::{ConnectionName, CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;

@@ -15,11 +15,11 @@
 
 use std::time::Duration;
 
-use forebay_core::clock::{AcceptedJump, ClockName, JumpHistory};
+use forebay_core::clock::ClockName;
+use forebay_core::model::clock_history::{AcceptedJump, JumpHistory};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_core::model::work_item::WorkState;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env::Env;
 use forebay_sql::{Class, Connection, SqlError, from_row, query};
 

@@ -27,7 +27,7 @@ pub(crate) mod wind_down;
 use std::collections::{BTreeSet, HashMap};
 use std::mem::take;
 
-use forebay_core::model::account::Owner;
+use forebay_core::model::connection::Owner;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::journal::Effect;

@@ -17,8 +17,7 @@ mod stuck;
 
 use std::time::Duration;
 
-use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_sql::{Connection, FromRow, Query, ReadBatch, ReadHandle, ReadResults, SqlError, query};
 
 use crate::handles::Watchdog;

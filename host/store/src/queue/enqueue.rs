@@ -6,9 +6,9 @@
 //! A tenant's *quota* limits the rows and bytes that it stores.
 
 use bytes::Bytes;
-use forebay_core::model::account::{AccountStamp, Owner};
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
-use forebay_core::model::connection::StorageScope;
+use forebay_core::model::connection::{Owner, StorageScope};
 use forebay_core::model::event::API_KEY_PREFIX;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};

@@ -462,7 +462,7 @@ impl Owners {
 
 #[cfg(test)]
 mod tests {
-    use forebay_core::model::account;
+    use forebay_core::model::connection;
     use forebay_core::testing::{assert_distinct, assert_parts_matter};
 
     use super::*;
@@ -523,7 +523,7 @@ mod tests {
             Webhook { reused_key: ReusedKey::Variant, ..fixture.webhook(vec![fixture.event("k", Some("s"), "")]) };
         let secret = ErasureKey::derive([0; 32]);
         let digests = |id: Option<&str>| {
-            let owner = id.map(|id| account::Owner {
+            let owner = id.map(|id| connection::Owner {
                 connection: id.parse().unwrap(),
                 grant: 1,
                 is_default: true,

@@ -26,7 +26,8 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use forebay_core::model::account::{Accounts, Owner};
+use forebay_core::model::account::Accounts;
+use forebay_core::model::connection::Owner;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;

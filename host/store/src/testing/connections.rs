@@ -1,7 +1,6 @@
 //! Connects the fixture's tenant to apps, as `forebay-tenants` would.
 
-use forebay_core::model::account::Owner;
-use forebay_core::model::connection::{ConnectionId, Identity, Roster, Transition};
+use forebay_core::model::connection::{ConnectionId, Identity, Owner, Roster, Transition};
 use forebay_core::model::names::{ConnectionName, CredentialName};
 
 use super::{Fixture, tenant};

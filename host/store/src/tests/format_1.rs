@@ -3,8 +3,8 @@
 //! The end-to-end tests of the releases open whole databases that a host of that format has written.
 
 use data_encoding::HEXLOWER;
-use forebay_core::model::account::{AccountStamp, Accounts, Choice};
-use forebay_core::model::connection::{ConnectionEntry, ConnectionNumber};
+use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::connection::{Choice, ConnectionEntry, ConnectionNumber};
 use forebay_core::model::keys::digest_parts;
 use forebay_sql::migrations::{self, MIGRATIONS};
 use futures_util::future::join_all;

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{ScheduleState, ScheduleUpdate, TenantSchedule};
-use forebay_core::model::account::Owner;
-use forebay_core::model::connection::{ConnectionId, ConnectionNumber, StorageScope};
+use forebay_core::model::connection::{ConnectionId, ConnectionNumber, Owner, StorageScope};
 use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{CredentialName, PackName, TenantName};
 use forebay_core::model::pack::{Cadence, Manifest, Schedule};

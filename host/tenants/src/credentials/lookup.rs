@@ -3,8 +3,7 @@
 //! Only [`Credentials::roster`] and [`Credentials::connected`] take longer the more connections a tenant has.
 
 use forebay_api::CredentialState;
-use forebay_core::model::account::Owner;
-use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionState, Roster};
+use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionState, Owner, Roster};
 use forebay_core::model::names::{ConnectionName, CredentialName, TenantName};
 
 use super::apps::account_key;

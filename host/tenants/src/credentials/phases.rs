@@ -25,8 +25,7 @@ mod watch;
 use std::time::Duration;
 
 use forebay_api::{ConnectionInput, ConnectionStatus, CredentialState};
-use forebay_core::model::account::Owner;
-use forebay_core::model::connection::ConnectionId;
+use forebay_core::model::connection::{ConnectionId, Owner};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::tenant::TenantState;
 use metrics::counter;

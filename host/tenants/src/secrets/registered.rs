@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use forebay_core::model::account::Owner;
-use forebay_core::model::connection::{ConnectionId, StorageScope};
+use forebay_core::model::connection::{ConnectionId, Owner, StorageScope};
 use forebay_core::model::names::{DestinationName, SecretName, TenantName};
 use forebay_platform::env;
 use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret};

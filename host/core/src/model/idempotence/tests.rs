@@ -1,6 +1,10 @@
 //! Tests of which requests are safe to repeat.
 
+use http::Uri;
+
 use super::*;
+use crate::model::destination::HttpTarget;
+use crate::model::step::StepCall;
 
 const DAY: Duration = Duration::from_secs(86_400);
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::timer::{NOT_IN_FLIGHT, Timer};
-use crate::clock::JumpHistory;
+use crate::model::clock_history::JumpHistory;
 use crate::model::time::Timestamp;
 
 /// The clock of one guest.

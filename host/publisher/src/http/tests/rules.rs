@@ -1,6 +1,6 @@
 //! Tests of a destination's response rules and headers.
 
-use forebay_core::http::PREFIX_BYTES_MAX;
+use forebay_core::model::response_rule::PREFIX_BYTES_MAX;
 use serde_json::json;
 
 use super::*;

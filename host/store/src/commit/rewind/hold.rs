@@ -14,8 +14,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::restored::RestoredWork;
 use forebay_core::model::tenant::{RestoredHold, TenantDirectory};
-use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_sql::witness::{ANNOUNCE, ANNOUNCEMENT_SLOT};
 use forebay_sql::{Class, Connection, SqlError, columns, query, row_struct};
 

@@ -13,8 +13,7 @@ use std::fmt::Display;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_sql::row::Column;
 use forebay_sql::{Connection, SqlError, columns, corrupt, from_row, query};
 use strum::{EnumString, IntoStaticStr};

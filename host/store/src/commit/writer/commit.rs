@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use forebay_core::clock::JumpHistory;
+use forebay_core::model::clock_history::JumpHistory;
 use forebay_core::model::retry::exponential_delay;
 use forebay_platform::env::{self, Env};
 use forebay_sql::SqlError;

@@ -14,7 +14,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use forebay_core::model::account::{AccountStamp, Accounts, Owner};
+use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::connection::Owner;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::message::DueAction;

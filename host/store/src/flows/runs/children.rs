@@ -16,9 +16,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use forebay_core::model::account::Owner;
 use forebay_core::model::cancellation::Cancellation;
-use forebay_core::model::connection::StorageScope;
+use forebay_core::model::connection::{Owner, StorageScope};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, WorkItemId};

@@ -25,8 +25,8 @@ mod directed;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forebay_core::model::account::{AccountStamp, Accounts, Choice};
-use forebay_core::model::connection::ConnectionId;
+use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::connection::{Choice, ConnectionId};
 use forebay_core::model::event::Event;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};

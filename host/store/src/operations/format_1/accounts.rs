@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use forebay_core::model::account::{AccountStamp, AppAccounts, Choice, Owner};
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::connection::{
-    ConnectionEntry, ConnectionId, ConnectionNumber, ConnectionState, Roster, StorageScope,
+    AppAccounts, Choice, ConnectionEntry, ConnectionId, ConnectionNumber, ConnectionState, Owner, Roster, StorageScope,
 };
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::{ConnectionName, CredentialName, SecretName, TenantName};

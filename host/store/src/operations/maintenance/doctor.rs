@@ -9,8 +9,7 @@
 use std::path::Path;
 
 use forebay_core::health::Finding;
-use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_platform::env::Env;
 use forebay_sql::horizon::{self, Holder};
 use forebay_sql::migrations::{self, MIGRATIONS, MigrationReport};

@@ -19,9 +19,8 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_core::model::work_item::WorkState;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_sql::codes::HELD_FROM;
 use forebay_sql::{Query, SqlError, columns, query, row_struct};
 

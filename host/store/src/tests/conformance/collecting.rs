@@ -196,7 +196,8 @@ async fn batch_has_the_events_of_one_account() {
     let fixture = start().await;
     deliver(&fixture, "a", COLLECTING).await;
     let connection = "slack.1".parse().unwrap();
-    let owner = forebay_core::model::account::Owner { connection, grant: 1, is_default: true, is_disconnecting: false };
+    let owner =
+        forebay_core::model::connection::Owner { connection, grant: 1, is_default: true, is_disconnecting: false };
     let webhook = fixture.webhook(vec![fixture.event("b", Some("thread"), "")]);
     fixture.store.work().enqueue(Webhook { owner: Some(owner), source_rules: COLLECTING, ..webhook }).await.unwrap();
     fixture.advance(MAX_WAIT);

@@ -1,8 +1,8 @@
 //! The entries and the notifications that are stored with the changes of connections.
 
 use forebay_api::ConnectionCause;
-use forebay_core::model::account::{Accounts, Choice};
-use forebay_core::model::connection::{ConnectionNumber, ConnectionState, Identity, Transition};
+use forebay_core::model::account::Accounts;
+use forebay_core::model::connection::{Choice, ConnectionNumber, ConnectionState, Identity, Transition};
 
 use super::*;
 use crate::catalog::accounts;

@@ -1,7 +1,7 @@
 //! Runs that belong to connections: their stamps, keys, ordering lanes, timers and signals, and their end.
 
-use forebay_core::model::account::{AccountStamp, AppAccounts, Choice, Owner};
-use forebay_core::model::connection::{ConnectionNumber, Transition};
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::{AppAccounts, Choice, ConnectionNumber, Owner, Transition};
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::journal::Effect;
 use forebay_core::model::message::{AfterAttempt, NewMessage};

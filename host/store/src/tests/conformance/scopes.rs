@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use forebay_api::RecordChangeKind;
-use forebay_core::model::account::{AccountStamp, Owner};
-use forebay_core::model::connection::{StorageScope, Transition};
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::{Owner, StorageScope, Transition};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::journal::RecordedInput;

@@ -1,7 +1,7 @@
 //! The guest's clock and its timer.
 
 use super::*;
-use crate::clock::{AcceptedJump, JumpHistory};
+use crate::model::clock_history::{AcceptedJump, JumpHistory};
 
 const SECOND: Duration = Duration::from_secs(1);
 

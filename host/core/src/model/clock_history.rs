@@ -7,9 +7,10 @@
 
 use std::time::Duration;
 
-use super::AGREEMENT;
-use crate::model::time::Timestamp;
+use super::time::Timestamp;
 
+/// Two clocks agree if they are this close.
+pub(crate) const AGREEMENT: Duration = Duration::from_secs(1);
 /// How long after an acceptance the old time can still be in use. An outgoing request that is in flight keeps the time
 /// with which it began, for up to the longest timeout.
 const OVERRUN_MAX: Duration = Duration::from_mins(15);
