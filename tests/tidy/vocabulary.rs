@@ -23,7 +23,7 @@ const EXEMPT: [&str; 9] = [
     "host/admin/console/js/dom.js",
     "host/platform/src/local_hosts.rs",
     "host/sql/src/destination/postgres/receipts.rs",
-    "host/sql/src/privileges.rs",
+    "host/sql/src/migrations/privileges.rs",
     "host/store/src/tests/measure.rs",
     "sdk/runtime/",
     "host/wasm/src/check.rs",

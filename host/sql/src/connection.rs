@@ -15,9 +15,9 @@ use sqlx::sqlite::{SqliteArguments, SqliteConnection, SqliteQueryResult};
 use sqlx::{AssertSqlSafe, Executor as _};
 
 pub use super::request::CommitError;
+use crate::blocking_sqlite::BlockingSqlite;
 use crate::dialect::Engine;
 use crate::error::SqlError;
-use crate::file_writer::FileWriter;
 use crate::query;
 use crate::query::Query;
 use crate::request::{Command, Output, Response};
@@ -52,7 +52,7 @@ enum Target<'c> {
     /// A pooled connection has a flag that is set during each request. If the request is cancelled, the driver's thread
     /// carries on with it, and the flag stays set to tell the pool so.
     Sqlite(&'c mut SqliteConnection, Option<&'c mut bool>),
-    Writer(&'c mut FileWriter),
+    Writer(&'c mut BlockingSqlite),
     Server(&'c mut Session),
 }
 
@@ -67,7 +67,7 @@ impl<'c> Connection<'c> {
         Self::new(Target::Sqlite(connection, Some(is_busy)))
     }
 
-    pub(crate) fn writer(writer: &'c mut FileWriter) -> Self {
+    pub(crate) fn writer(writer: &'c mut BlockingSqlite) -> Self {
         Self::new(Target::Writer(writer))
     }
 
@@ -110,7 +110,7 @@ impl Connection<'_> {
         assert!(self.buffered.is_empty(), "cannot reborrow a connection with buffered writes");
         match &mut self.target {
             Target::Sqlite(connection, is_busy) => Connection::new(Target::Sqlite(connection, is_busy.as_deref_mut())),
-            Target::Writer(writer) => writer.connection(),
+            Target::Writer(writer) => Connection::writer(writer),
             Target::Server(session) => session.connection(),
         }
     }

@@ -74,6 +74,7 @@ pub mod encodings;
 mod error;
 pub mod headers;
 mod literal;
+mod postgres_types;
 mod query;
 mod read_batch;
 mod request;
@@ -93,6 +94,7 @@ pub mod witness;
 
 // SQLite.
 pub mod backup;
+mod blocking_sqlite;
 pub mod file_identity;
 mod file_pool;
 pub mod file_writer;
@@ -111,7 +113,6 @@ mod meter;
 mod node;
 pub mod postgres;
 pub mod primary;
-mod privileges;
 mod probe;
 pub mod replication;
 pub mod server;
@@ -120,6 +121,7 @@ pub mod settings;
 pub mod side_connection;
 pub mod timeouts;
 pub mod url;
+mod url_error;
 
 use std::path::Path;
 
@@ -133,6 +135,7 @@ pub use self::row::{FromRow, Row, Sum};
 #[cfg(feature = "test-util")]
 pub use self::translate::{explainable, translated};
 pub use self::url::DatabaseUrl;
+pub use self::url_error::DatabaseUrlError;
 pub use self::values::Value;
 
 /// Applies pending migrations to the database at `url`, or to the SQLite database in `data` if `url` is `None`.

@@ -12,6 +12,7 @@
 //! whose migration was interrupted.
 
 mod format_0;
+mod privileges;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -25,7 +26,6 @@ use crate::connection::Connection;
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
 use crate::heartbeats;
-use crate::privileges;
 use crate::query;
 use crate::row_struct;
 use crate::session::Session;

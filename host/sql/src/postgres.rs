@@ -20,7 +20,6 @@ mod login;
 pub(crate) mod parameters;
 mod startup;
 pub(crate) mod tls;
-pub(crate) mod types;
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
@@ -34,8 +33,8 @@ use self::connection::PolledConnection;
 pub use self::login::Connection;
 pub(crate) use self::login::Login;
 pub(crate) use self::startup::Socket;
-use self::types::{Parameters, PostgresRow};
 use crate::error::{Class, SqlError};
+use crate::postgres_types::{Parameters, PostgresRow};
 use crate::request::{Command, Output, Response};
 use crate::row::Row;
 

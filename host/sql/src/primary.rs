@@ -39,13 +39,15 @@ use crate::cluster::{Claim, WRITER_LEASE};
 use crate::driver::{Driver, Request};
 use crate::error::{Class, SqlError};
 use crate::node::Node;
-use crate::privileges::MYSQL_PRIVILEGES;
 use crate::query::Query;
 use crate::request::Response;
 use crate::url::{Address, DatabaseUrl};
 
 /// Time between two calls of [`Primary::check`]. Less than half of `WRITER_LEASE`, which each call renews.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What a user of the MySQL family needs to run both hosts and migrations.
+pub(crate) const MYSQL_PRIVILEGES: &str = "SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER, DROP, INDEX";
 
 /// How long a connection waits for its node to become the writer node.
 const WAIT_MAX: Duration = WRITER_LEASE.saturating_add(CHECK_INTERVAL);

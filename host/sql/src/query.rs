@@ -10,7 +10,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use crate::dialect::{Engine, Lock};
-use crate::postgres::types::Parameters;
+use crate::postgres_types::Parameters;
 use crate::translate::{Execution, Gap, Template, translate};
 use crate::values::Value;
 use crate::{literal, syntax};

@@ -15,7 +15,7 @@ use sqlx::sqlite::SqliteArguments;
 
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
-use crate::postgres::types::Parameters;
+use crate::postgres_types::Parameters;
 use crate::query::Query;
 use crate::row::{Row, Rows};
 use crate::values::Value;

@@ -6,6 +6,7 @@
 //! default.
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyStatus};
@@ -33,9 +34,8 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{Column as _, ColumnIndex, Decode, Row as _, Sqlite, Type};
 
 use crate::error::{SqlError, corrupt};
-use crate::file_writer::WriterRow;
 use crate::headers;
-use crate::postgres::types::{Datum, PostgresRow, unescape};
+use crate::postgres_types::{Datum, PostgresRow, unescape};
 use crate::values::Value;
 
 /// A result row from any engine.
@@ -48,6 +48,12 @@ pub enum Row {
     MySql(MySqlRow),
     /// A PostgreSQL row.
     Postgres(PostgresRow),
+}
+
+/// A row of a statement's result.
+pub struct WriterRow {
+    pub(crate) names: Arc<[Box<str>]>,
+    pub(crate) values: Vec<Value>,
 }
 
 impl Row {

@@ -5,8 +5,6 @@
 //! tries that address first. PostgreSQL URLs follow the rules of libpq, including its environment variables.
 //! Unlike libpq, a URL that says nothing about TLS verifies each server that is on another machine.
 
-mod error;
-
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -22,11 +20,11 @@ use sqlx::ConnectOptions as _;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use url::{Url, form_urlencoded};
 
-pub use self::error::DatabaseUrlError;
 use crate::dialect::Engine;
 use crate::postgres::Login;
 use crate::postgres::parameters::{self, Environment, Parameters};
 use crate::postgres::tls::{Tls, TlsMode};
+use crate::url_error::DatabaseUrlError;
 
 /// The names that MySQL's client has for parameters of libpq.
 const ALIASES: [(&str, &str); 4] =
@@ -329,7 +327,7 @@ fn mysql_parameters(url: &Url) -> Result<Parameters, DatabaseUrlError> {
     let parameters = query_parameters(url);
     // The driver ignores unknown parameters, so a typo would turn verification off.
     if let Some(name) = parameters.keys().find(|name| !MYSQL_PARAMETERS.contains(&name.as_str())) {
-        return Err(DatabaseUrlError::UnknownMySqlParameter(name.clone()));
+        return Err(DatabaseUrlError::UnknownMySqlParameter { name: name.clone(), supported: &MYSQL_PARAMETERS });
     }
     if parameters.get("dialect").is_some_and(|dialect| dialect != "tidb") {
         return Err(DatabaseUrlError::InvalidDialect);

@@ -27,11 +27,11 @@ use mysql_common::value::convert::from_value_opt;
 
 use self::connection::{Connection, Values};
 use self::errors::check_warning;
-use self::inference::{Conversion, Conversions};
+use self::inference::Conversions;
 pub(super) use self::login::Login;
 use self::members::MemberCheck;
 use self::packets::Error;
-use self::types::{check_range, column_name, to_json};
+use self::types::{Conversion, check_range, column_name, to_json};
 use super::coercion::{coerce, has_long_number};
 use super::receipts::NAMES_LISTED_MAX;
 use super::statement::TENANT;

@@ -19,7 +19,7 @@ use super::startup::{AllowedMethods, Negotiated, Socket, StartupSocket, login_er
 use super::tls::{self, Tls, TlsMode};
 use crate::error::{Class, SqlError};
 use crate::meter::Meter;
-use crate::url::DatabaseUrlError;
+use crate::url_error::DatabaseUrlError;
 
 /// Time without traffic before each TCP keepalive. They keep a firewall from forgetting an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use forebay_core::encoding;
 
 use self::Support::{Any, OneOf, Refused};
-use crate::url::DatabaseUrlError;
+use crate::url_error::DatabaseUrlError;
 
 /// The values of parameters, by name.
 pub(crate) type Parameters = BTreeMap<String, String>;

@@ -21,7 +21,7 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use super::frames::Frames;
 use crate::error::{Class, SqlError};
 use crate::meter::Meter;
-use crate::url::DatabaseUrlError;
+use crate::url_error::DatabaseUrlError;
 
 /// The methods that `require_auth` can name. Only the first four are implemented.
 const METHODS: [&str; 7] = ["none", "password", "md5", "scram-sha-256", "gss", "sspi", "oauth"];

@@ -24,7 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::parameters::{Parameters, file};
-use crate::url::DatabaseUrlError;
+use crate::url_error::DatabaseUrlError;
 
 /// How to protect a connection, under the names that either kind of server's own client uses. The variants are ordered
 /// from the weakest to the strictest.

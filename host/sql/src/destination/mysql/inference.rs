@@ -14,7 +14,7 @@ use forebay_core::model::sql::ValueType;
 use super::connection::Connection;
 use super::dry_run::dry_run;
 use super::packets::Error;
-use super::types;
+use super::types::{self, Conversion};
 use crate::destination::statement::TENANT;
 use crate::destination::values::Bound;
 use crate::destination::{CallError, Statement};
@@ -23,15 +23,6 @@ use crate::destination::{CallError, Statement};
 const ILLEGAL_TYPES: u16 = 4078;
 /// The error for `EXPLAIN` of a view, if the account lacks `SHOW VIEW` or may not read the view's tables.
 const VIEW_NOT_EXPLAINED: u16 = 1345;
-
-/// What the server would make of a string.
-#[derive(Clone, Copy)]
-pub(in crate::destination) enum Conversion {
-    /// A type whose spellings the host knows.
-    Known(ValueType),
-    /// A date, a time or a year. Only the server knows its spellings, such as `2020-1-1` and `20200101`.
-    Temporal,
-}
 
 /// For each placeholder that may be sent as a string, how the server would convert it, if that is known.
 pub(super) type Conversions = Vec<Option<Conversion>>;

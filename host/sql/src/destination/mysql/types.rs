@@ -10,12 +10,20 @@ use mysql_common::io::BufMutExt as _;
 use mysql_common::packets::Column;
 use serde_json::value::RawValue;
 
-use super::inference::Conversion;
 use crate::destination::CallError;
 use crate::destination::values::{Bound, decimal_digits, float_json, quote};
 
 const BINARY_COLLATION: u16 = 63;
 const UNSIGNED_PARAMETER: u8 = 0x80;
+
+/// What the server would make of a string.
+#[derive(Clone, Copy)]
+pub(in crate::destination) enum Conversion {
+    /// A type whose spellings the host knows.
+    Known(ValueType),
+    /// A date, a time or a year. Only the server knows its spellings, such as `2020-1-1` and `20200101`.
+    Temporal,
+}
 
 /// Returns the alias of a column, or else its name.
 pub(super) fn column_name(column: &Column) -> &str {

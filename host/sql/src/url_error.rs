@@ -1,10 +1,8 @@
 //! The reasons for rejecting a database URL, which an operator sees at startup or when adding a SQL destination.
 
-use super::MYSQL_PARAMETERS;
-
 const EXPECTED_FORM: &str = "expected mysql://user:password@host:port/database or the same with postgres://";
 
-/// Why text is not a [`DatabaseUrl`](super::DatabaseUrl). No message quotes the URL, which may contain a password.
+/// Why text is not a [`DatabaseUrl`](crate::DatabaseUrl). No message quotes the URL, which may contain a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DatabaseUrlError {
     /// The scheme names neither PostgreSQL nor the MySQL family.
@@ -43,9 +41,14 @@ pub enum DatabaseUrlError {
     /// `dialect` has an unknown value.
     #[error("invalid dialect: expected tidb")]
     InvalidDialect,
-    /// A MySQL URL has this unknown parameter.
-    #[error("unknown URL parameter `{0}`: expected one of {expected}", expected = MYSQL_PARAMETERS.join(", "))]
-    UnknownMySqlParameter(String),
+    /// A MySQL URL has an unknown parameter.
+    #[error("unknown URL parameter `{name}`: expected one of {}", .supported.join(", "))]
+    UnknownMySqlParameter {
+        /// The parameter.
+        name: String,
+        /// The parameters that are accepted.
+        supported: &'static [&'static str],
+    },
     /// A PostgreSQL URL has this unknown parameter.
     #[error("unknown URL parameter `{0}`: expected one of libpq's, or allow_unsafe")]
     UnknownPostgresParameter(String),

@@ -25,7 +25,7 @@ const ESCAPE: u8 = 1;
 #[derive(Default)]
 pub(crate) struct Parameters<'a>(Vec<Parameter<'a>>);
 
-pub(super) enum Parameter<'a> {
+pub(crate) enum Parameter<'a> {
     Value(Cow<'a, Value>),
     /// The first value and every `stride`th after it, which are one column of a batch.
     Array {
@@ -54,11 +54,11 @@ impl<'a> Parameters<'a> {
         let _ = write!(sql, "${}::{}[]", self.0.len(), scalar_type(values[0].kind()).name());
     }
 
-    pub(super) fn types(&self) -> Vec<Type> {
+    pub(crate) fn types(&self) -> Vec<Type> {
         self.0.iter().map(Parameter::sql_type).collect()
     }
 
-    pub(super) fn into_values(self) -> Vec<Parameter<'a>> {
+    pub(crate) fn into_values(self) -> Vec<Parameter<'a>> {
         self.0
     }
 }
@@ -178,7 +178,7 @@ impl<'r> FromSql<'r> for Datum<'r> {
 }
 
 /// A row of a statement's result.
-pub struct PostgresRow(pub(super) tokio_postgres::Row);
+pub struct PostgresRow(pub(crate) tokio_postgres::Row);
 
 impl PostgresRow {
     pub(crate) fn len(&self) -> usize {

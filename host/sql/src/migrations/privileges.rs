@@ -7,10 +7,11 @@
 //! PostgreSQL has functions that report privileges. The MySQL family's catalog omits those that come from a role, so
 //! the server is sent *probes* instead: statements without an effect, which it refuses if the privilege is missing.
 
+use super::MigrationError;
 use crate::connection::Connection;
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
-use crate::migrations::MigrationError;
+use crate::primary::MYSQL_PRIVILEGES;
 use crate::query;
 use crate::row_struct;
 
@@ -27,9 +28,6 @@ const TABLE_PRIVILEGES: [(&str, &str); 4] = [
 const CREATE_PROBE: &str = "PREPARE probe FROM 'CREATE TABLE no_such_table (id BIGINT PRIMARY KEY)'";
 
 const ROW_PRIVILEGES: &str = "SELECT, INSERT, UPDATE, DELETE";
-
-/// What a user of the MySQL family needs to run both hosts and migrations.
-pub(crate) const MYSQL_PRIVILEGES: &str = "SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER, DROP, INDEX";
 
 /// `first_schema` is the first schema in the `search_path` that exists, whether or not the role may use it.
 const POSTGRES_ROLE: &str = r#"
@@ -76,7 +74,7 @@ row_struct! {
 }
 
 /// Fails with [`MigrationError::Forbidden`] unless the user can read and write `tables`, which need not exist yet.
-pub(crate) async fn require_access(connection: &mut Connection<'_>, tables: &[&str]) -> Result<(), MigrationError> {
+pub(super) async fn require_access(connection: &mut Connection<'_>, tables: &[&str]) -> Result<(), MigrationError> {
     match connection.engine() {
         Engine::Sqlite => Ok(()),
         Engine::MySql { .. } => require_mysql_access(connection, tables).await,
@@ -85,7 +83,7 @@ pub(crate) async fn require_access(connection: &mut Connection<'_>, tables: &[&s
 }
 
 /// Fails with [`MigrationError::Forbidden`] unless the user can create tables.
-pub(crate) async fn require_create(connection: &mut Connection<'_>) -> Result<(), MigrationError> {
+pub(super) async fn require_create(connection: &mut Connection<'_>) -> Result<(), MigrationError> {
     const REASON: &str = "which a pending migration needs unless another user runs `forebay migrate`";
     match connection.engine() {
         Engine::Sqlite => Ok(()),
