@@ -16,10 +16,11 @@ use serde::Deserialize;
 use serde_json::json;
 use utoipa::ToSchema;
 
+use crate::confinement::check_change_rights;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::operation::{Content, JsonContent};
-use crate::scope::{Caller, check_change_rights};
+use crate::scope::Caller;
 
 /// The request body of a batch operation.
 #[derive(Deserialize)]

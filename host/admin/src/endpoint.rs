@@ -33,12 +33,13 @@ use tokio::time::{timeout, timeout_at};
 use crate::AdminOptions;
 use crate::access::{AccessControl, denied, guard, reauthenticate};
 use crate::audit::{Audit, AuditDetails, RecentReads, check_quota, is_unaudited_dry_run};
+use crate::confinement;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::{Query, WaitTime, check_query, read_json};
 use crate::operation::{Class, Content, Operation};
 use crate::responses::ResponseBudget;
-use crate::scope::{self, Caller, Role, Scope};
+use crate::scope::{Caller, Role, Scope};
 use crate::waits::{Waits, wait_for_end};
 use crate::{redact, run_access};
 
@@ -191,7 +192,7 @@ impl Endpoint {
         let mut own_parts = parts.clone();
         limits.waits.read(caller, async move { endpoint.authorize(&own_caller, &mut own_parts, &[]).await }).await?;
         self.check_query(parts)?;
-        wait_for_end(deps, scope::run_in_path(deps, parts).await?, duration).await?;
+        wait_for_end(deps, confinement::run_in_path(deps, parts).await?, duration).await?;
         Ok(Some(limits.waits.acquire_read_slot(caller).await))
     }
 
@@ -283,8 +284,11 @@ impl Endpoint {
         let Self { operation, deps, .. } = self;
         operation.check_request(caller, parts.uri.query().unwrap_or_default(), json).map_err(denied)?;
         let needs_tenant = caller.tenant.is_some() || operation.audit.is_some() || caller.serves_customers();
-        let tenant =
-            if needs_tenant { scope::confine(deps, operation, caller, parts).await.map_err(denied)? } else { None };
+        let tenant = if needs_tenant {
+            confinement::confine(deps, operation, caller, parts).await.map_err(denied)?
+        } else {
+            None
+        };
         if caller.serves_customers() {
             self.confine_to_customers(caller, tenant.as_ref(), parts).map_err(denied)?;
         }
@@ -303,7 +307,7 @@ impl Endpoint {
     async fn confine_to_own_runs(&self, parts: &mut Parts) -> Result<(), ApiError> {
         let deps = &self.deps;
         let caller = Caller::from_request_parts(parts, deps).await?;
-        let id = scope::run_in_path(deps, parts).await?;
+        let id = confinement::run_in_path(deps, parts).await?;
         let (is_allowed, rule) = if !self.operation.only_reads {
             let rule = "controls only runs that the API has started for a flow in the pack's `api.flows`";
             (run_access::is_controlled_by_starter(deps, id).await?, rule)
@@ -330,7 +334,7 @@ impl Endpoint {
     ) -> Result<(), ApiError> {
         let refusal = match tenant {
             Some(tenant) if self.deps.services()?.resources().tenants().is_configured(tenant) => {
-                scope::not_a_customer(tenant)
+                confinement::not_a_customer(tenant)
             }
             None if self.operation.class == Class::Send => ApiError::Forbidden(
                 "name the customer in the parameter `tenant`, or create the token with `--tenant default`".to_owned(),

@@ -24,6 +24,7 @@ mod access;
 mod audit;
 mod batch;
 mod checks;
+mod confinement;
 mod console;
 mod cursor;
 mod deps;

@@ -38,14 +38,17 @@ use metrics::counter;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use super::hand_over::{CHECK, REMEDY};
 use super::keys::{self, Extent};
 use super::metrics::PARKING;
-use super::offers::Offers;
+use super::offers::{OfferKey, Offers};
 use super::routes::{RouteEntry, RouteError, RouteTable};
 use super::split::COMPANION_HEADER;
 use super::validate::{IdEntropy, derive_entropy, order_ids};
 use super::verify;
+
+/// The name of the findings about parked events, and their remedy.
+pub(super) const CHECK: &str = "parked";
+pub(super) const REMEDY: &str = "see `forebay event parked`, and fix the reason or discard them";
 
 /// Name of the header that tells when an event arrived, if it was parked then.
 const PARKED_AT_HEADER: &str = "forebay-parked-at";
@@ -69,7 +72,7 @@ pub struct Apps {
     /// The tenants whose accounts had together parked, in that pass, what one account may.
     pub(super) full_tenants: Arc<Mutex<BTreeSet<TenantRoute>>>,
     dropped: Arc<Mutex<BTreeMap<CredentialName, Dropped>>>,
-    pub(super) offers: Arc<Mutex<Offers>>,
+    offers: Arc<Mutex<Offers>>,
 }
 
 /// A tenant, on one route of an app.
@@ -225,6 +228,32 @@ impl Apps {
             full,
             last_at,
         }
+    }
+
+    pub(super) fn record_offer(&self, entry: &RouteEntry, text: String) {
+        let key = self.offer_key(entry);
+        self.offers.lock().record(key, text, self.env.clock.monotonic());
+    }
+
+    /// Returns the recent offers to a route, newest first. Those that it has as secrets are left out.
+    pub fn offered_secrets(&self, entry: &RouteEntry, secrets: &Secrets) -> Vec<String> {
+        let key = self.offer_key(entry);
+        let mut offered = self.offers.lock().recent(&key, self.env.clock.monotonic());
+        if offered.is_empty() {
+            return offered;
+        }
+        let confirmed = match (&entry.route.app, entry.tenant.as_ref().zip(entry.route.verification.secret())) {
+            (Some(app), _) => self.secrets(&app.name, &entry.route).unwrap_or_default(),
+            (None, Some((tenant, name))) => secrets.get_for_route(tenant, name).unwrap_or_default(),
+            (None, None) => Default::default(),
+        };
+        offered.retain(|text| verify::verify_token(text.as_bytes(), &confirmed).is_err());
+        offered
+    }
+
+    fn offer_key(&self, entry: &RouteEntry) -> OfferKey {
+        let id = entry.tenant.as_ref().and_then(|tenant| self.routes.tenant_id(tenant));
+        (entry.tenant.clone(), id, entry.route.path.clone())
     }
 
     pub(super) fn credentials(&self) -> &Arc<Credentials> {

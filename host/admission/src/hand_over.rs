@@ -21,11 +21,8 @@ use forebay_store::{PAGE_ROWS_MAX, PageRequest, ParkedAccount, StoreError};
 use metrics::gauge;
 use tokio_util::sync::CancellationToken;
 
-use super::apps::{Apps, TenantRoute};
+use super::apps::{Apps, CHECK, REMEDY, TenantRoute};
 use super::metrics::{PARKED_BYTES, PARKED_EVENTS};
-
-pub(super) const CHECK: &str = "parked";
-pub(super) const REMEDY: &str = "see `forebay event parked`, and fix the reason or discard them";
 
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two pages of accounts, which bounds what a flood of unknown ones costs.

@@ -20,13 +20,14 @@ use forebay_core::model::event::{API_KEY_PREFIX, EVENT_TYPE_BYTES_MAX, KEY_BYTES
 use forebay_core::model::pack::{Coalescing, KeyRule, Ordering, QueueClassRule, Route};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::verification::Verification;
+use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName};
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
+use super::form;
 use super::pointer::{self, NotJson};
-use super::{form, validate};
 
 /// The values that a route's rules select from one event.
 #[derive(Debug, PartialEq, Eq)]
@@ -77,7 +78,7 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     // The remaining values should equal what a flow reads, such as the key for which it awaits a signal. But another
     // source key makes another Event, so nothing that a signature leaves out may change it.
     let is_signed = matches!(route.verification, Verification::Signature { .. });
-    let content_type = if is_signed { String::new() } else { validate::content_type(headers) };
+    let content_type = if is_signed { String::new() } else { content_type(headers) };
     let fields = Fields { content_type: &content_type, ..fields };
     let source = source_rule.and_then(|rule| fields.value(rule)).and_then(normalize);
     let lacks_webhook = webhook_rule.is_some() && webhook.is_none();
@@ -269,6 +270,11 @@ fn normalize(key: String) -> Option<String> {
 
 fn hash_key(bytes: &[u8]) -> String {
     format!("sha256:{}", HEXLOWER.encode(&Sha256::digest(bytes)))
+}
+
+/// Returns the `Content-Type`. Providers do not sign it, so it is untrusted even after verification.
+pub(super) fn content_type(headers: &HeaderMap) -> String {
+    headers.get(CONTENT_TYPE).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -10,11 +10,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use forebay_core::model::names::{RouteName, TenantName};
-use forebay_platform::secrets::Secrets;
-
-use super::apps::Apps;
-use super::routes::RouteEntry;
-use super::verify::verify_token;
 
 /// Maximum number of routes with offers, over all tenants. The one whose latest offer is oldest is dropped.
 const ROUTES_MAX: usize = 1_024;
@@ -26,11 +21,11 @@ const LATEST_KEPT: usize = 8;
 const SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 /// A tenant's name and ID, and a route. The ID only tells a tenant from an erased one of the same name.
-type Key = (Option<TenantName>, Option<u64>, RouteName);
+pub(super) type OfferKey = (Option<TenantName>, Option<u64>, RouteName);
 
 /// Each route's offers, newest first.
 #[derive(Default)]
-pub(super) struct Offers(BTreeMap<Key, VecDeque<OfferedSecret>>);
+pub(super) struct Offers(BTreeMap<OfferKey, VecDeque<OfferedSecret>>);
 
 struct OfferedSecret {
     text: String,
@@ -38,12 +33,16 @@ struct OfferedSecret {
     at: Duration,
 }
 
-impl Apps {
-    pub(super) fn record_offer(&self, entry: &RouteEntry, text: String) {
-        let key = self.offer_key(entry);
-        let Offers(routes) = &mut *self.offers.lock();
+impl Offers {
+    /// Returns the offers to a route that are still shown, newest first. `now` is monotonic.
+    pub(super) fn recent(&self, key: &OfferKey, now: Duration) -> Vec<String> {
+        let offers = self.0.get(key).into_iter().flatten();
+        offers.filter(|offer| now < offer.at + SHOWN_FOR).map(|offer| offer.text.clone()).collect()
+    }
+
+    pub(super) fn record(&mut self, key: OfferKey, text: String, now: Duration) {
+        let Self(routes) = self;
         let offers = routes.entry(key).or_default();
-        let now = self.env.clock.monotonic();
         offers.retain(|offer| offer.text != text && now < offer.at + SHOWN_FOR);
         offers.push_front(OfferedSecret { text, at: now });
         if offers.len() > LATEST_KEPT + FIRST_KEPT {
@@ -55,29 +54,5 @@ impl Apps {
                 routes.remove(&key);
             }
         }
-    }
-
-    /// Returns the recent offers to a route, newest first. Those that it has as secrets are left out.
-    pub fn offered_secrets(&self, entry: &RouteEntry, secrets: &Secrets) -> Vec<String> {
-        let key = self.offer_key(entry);
-        let now = self.env.clock.monotonic();
-        let mut offered = match self.offers.lock().0.get(&key) {
-            Some(offers) => {
-                Vec::from_iter(offers.iter().filter(|offer| now < offer.at + SHOWN_FOR).map(|offer| offer.text.clone()))
-            }
-            None => return Vec::new(),
-        };
-        let confirmed = match (&entry.route.app, entry.tenant.as_ref().zip(entry.route.verification.secret())) {
-            (Some(app), _) => self.secrets(&app.name, &entry.route).unwrap_or_default(),
-            (None, Some((tenant, name))) => secrets.get_for_route(tenant, name).unwrap_or_default(),
-            (None, None) => Default::default(),
-        };
-        offered.retain(|text| verify_token(text.as_bytes(), &confirmed).is_err());
-        offered
-    }
-
-    fn offer_key(&self, entry: &RouteEntry) -> Key {
-        let id = entry.tenant.as_ref().and_then(|tenant| self.routes.tenant_id(tenant));
-        (entry.tenant.clone(), id, entry.route.path.clone())
     }
 }

@@ -27,7 +27,7 @@ use forebay_core::model::verification::{SignedPart, Verification};
 use forebay_platform::offload::INLINE_BYTES_MAX;
 use forebay_platform::secrets::Secret;
 use forebay_store::{AccountEvents, NewEvent, Webhook};
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use http::header::CONTENT_ENCODING;
 use http::{HeaderMap, HeaderName, Method};
 use jsonwebtoken::DecodingKey;
 use serde::de::IgnoredAny;
@@ -347,14 +347,9 @@ pub(super) fn order_ids(events: Vec<&mut NewEvent>) {
     }
 }
 
-/// Returns the `Content-Type`. Providers do not sign it, so it is untrusted even after verification.
-pub(super) fn content_type(headers: &HeaderMap) -> String {
-    headers.get(CONTENT_TYPE).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
-}
-
-/// Like [`content_type`], but refuses one that an Event cannot hold.
+/// Like [`keys::content_type`], but refuses one that an Event cannot hold.
 pub(super) fn storable_content_type(headers: &HeaderMap) -> Result<String, Rejection> {
-    let content_type = content_type(headers);
+    let content_type = keys::content_type(headers);
     if content_type.len() > CONTENT_TYPE_BYTES_MAX { Err(Rejection::ContentTypeTooLong) } else { Ok(content_type) }
 }
 

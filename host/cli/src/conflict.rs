@@ -5,8 +5,8 @@
 
 use forebay_api::{RequestedStep, StepConflict};
 
+use super::diff::diff;
 use super::output::sanitize_multiline;
-use super::pack::diff::diff;
 
 /// Formats the reason for a conflict, and a diff from the recorded step to the one that the flow would start instead.
 pub(super) fn format_conflict(StepConflict { run_id, reason, recorded, requested, .. }: &StepConflict) -> String {

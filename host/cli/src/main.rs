@@ -20,6 +20,7 @@ mod cutover;
 mod demo;
 mod destination;
 mod dev;
+mod diff;
 mod doctor;
 mod event;
 mod event_or_run;

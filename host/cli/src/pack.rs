@@ -3,7 +3,6 @@
 //! This module dispatches the subcommands, and has the helpers that they share.
 
 mod build;
-pub(super) mod diff;
 mod new;
 mod preview;
 mod remove;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use forebay_core::model::step::{ROUTE_SECRET_PLACEHOLDER, StepError, StepErrorKind, StepResponse};
 use forebay_core::pointer;
 use forebay_store::Payload;
-use forebay_tenants::{Access, HandshakeWindow, RouteSecret, TenantError, Tenants};
+use forebay_tenants::{Access, HandshakeWindow, MASKED_WORD_BYTES_MIN, RouteSecret, TenantError, Tenants};
 
 use super::attempt_result::AttemptReport;
 use super::store_retry::StoreRetry;
@@ -82,7 +82,7 @@ impl Registrar<'_> {
         }
         response.body = replace(&response.body, &literal, &format!("\"{MASK}\""));
         // Mask any further copies too, unless the secret is so short that it protects nothing.
-        if secret.len() >= Access::MASKED_WORD_BYTES_MIN {
+        if secret.len() >= MASKED_WORD_BYTES_MIN {
             for part in response.headers.iter_mut().map(|header| &mut header.value).chain([&mut response.body]) {
                 *part = replace(part, &secret, MASK);
             }

@@ -86,6 +86,10 @@ use crate::turns::Turns;
 
 /// Concurrent token refreshes per host, which tenants share.
 const REFRESHES_MAX: usize = 64;
+/// Maximum length of a token. Every host keeps it in memory, and searches responses for it.
+const TOKEN_BYTES_MAX: usize = 16 * 1_024;
+/// Shorter secrets are not masked at all. They protect nothing, like the dummy passwords that some APIs take.
+pub const MASKED_WORD_BYTES_MIN: usize = 4;
 
 /// Identity of a credential.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -54,8 +54,8 @@ pub use self::bindings::{BINDING_KIND, Binding};
 #[doc(hidden)]
 pub use self::credentials::fuzzing;
 pub use self::credentials::{
-    Author, Change, CredentialId, Credentials, Data, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignError,
-    SignedBody, TokenClients, redirect_uri, uses_links,
+    Author, Change, CredentialId, Credentials, Data, LinkPage, MASKED_WORD_BYTES_MIN, PendingPhase, PhaseKind,
+    PhaseWatch, Removal, SignError, SignedBody, TokenClients, redirect_uri, uses_links,
 };
 pub use self::destinations::TENANT_KEYS;
 pub use self::encryption_check::{EncryptionCheck, check_encryption};

@@ -13,10 +13,11 @@ use utoipa::IntoParams;
 
 use super::{executions, resolve};
 use crate::audit::parse_row_id;
+use crate::confinement::check_change_rights;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::run_access::is_controlled_by_starter;
-use crate::scope::{Caller, Role, check_change_rights};
+use crate::scope::{Caller, Role};
 use crate::tenant_rights::{MessageChange, check_cancel, check_message, check_replay};
 
 const RUN_OPERATIONS: &[&str] =

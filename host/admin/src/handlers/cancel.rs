@@ -109,14 +109,3 @@ fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<
         CancelRunOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
     }
 }
-
-/// Returns the error for a replay or redrive of work that belongs to the cancelled run `chain`.
-///
-/// A replay executes a run again, and a redrive sends a failed message again. Neither may undo a cancellation by
-/// accident.
-pub(super) fn left_out(chain: WorkItemId) -> ApiError {
-    let message = format!(
-        "it belongs to {chain}, which was cancelled: to carry it out anyway, pass `include_cancelled` (--include-cancelled)"
-    );
-    ApiError::new(codes::RUN_CANCELLED, message)
-}

@@ -20,6 +20,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::audit::AuditDetails;
+use crate::confinement::check_pack;
 use crate::cursor::CursorCipher;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -27,7 +28,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Content, Operation, get, post};
 use crate::redact;
-use crate::scope::{Caller, Role, Scope, check_pack};
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![

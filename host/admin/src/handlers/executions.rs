@@ -12,12 +12,13 @@ use forebay_store::RowId;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::confinement::check_pack;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::{Deps, Path, Query, Reply};
 use crate::operation::{Operation, get};
 use crate::redact;
-use crate::scope::{Caller, Role, Scope, check_pack};
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![

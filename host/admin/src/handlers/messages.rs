@@ -20,8 +20,8 @@ use futures_util::future::try_join_all;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::cancel::left_out;
 use super::diagnosis::diagnose;
+use super::runs::left_out;
 use crate::batch::{Batch, Ids};
 use crate::cursor::CursorCipher;
 use crate::deps::AdminDeps;

@@ -387,7 +387,7 @@ fn check_outcome(
         }
         // The run or an ancestor was cancelled. Unless asked to, a replay does not revive work that somebody has
         // stopped.
-        ReplayOutcome::Cancelled(chain) => Err(super::cancel::left_out(chain)),
+        ReplayOutcome::Cancelled(chain) => Err(left_out(chain)),
         ReplayOutcome::OverQuota => Err(ApiError::QuotaExceeded),
         ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
         ReplayOutcome::NotFinished(state) if state.is_terminal() => Err(ApiError::new(
@@ -476,4 +476,15 @@ async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<R
         services.supervisor.request_load(&item.pack, item.generation);
     }
     Ok(outcomes)
+}
+
+/// Returns the error for a replay or redrive of work that belongs to the cancelled run `chain`.
+///
+/// A replay executes a run again, and a redrive sends a failed message again. Neither may undo a cancellation by
+/// accident.
+pub(super) fn left_out(chain: WorkItemId) -> ApiError {
+    let message = format!(
+        "it belongs to {chain}, which was cancelled: to carry it out anyway, pass `include_cancelled` (--include-cancelled)"
+    );
+    ApiError::new(codes::RUN_CANCELLED, message)
 }

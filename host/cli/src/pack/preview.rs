@@ -8,9 +8,9 @@ use std::fmt::Write;
 use clap::Args;
 use forebay_api::{self as api, PREVIEW_EVENTS_MAX};
 
-use super::diff::diff;
 use super::{GenerationName, read_file};
 use crate::client::{Client, HostArguments};
+use crate::diff::diff;
 use crate::exit::CliError;
 use crate::output::sanitize_multiline;
 

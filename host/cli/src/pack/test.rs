@@ -15,8 +15,8 @@ use forebay_wasm::PackFile;
 use serde::Serialize;
 
 use super::build::BuildArguments;
-use super::diff::diff;
 use super::unit_tests::{self, TestResult};
+use crate::diff::diff;
 use crate::exit::CliError;
 use crate::output::{print_as, sanitize_multiline};
 use forebay_authoring::fixture::{self, EXPECTED_SUFFIX, scenario};

@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use memchr::memmem;
 
 use super::Access;
+use crate::credentials::MASKED_WORD_BYTES_MIN;
 
 /// Size from which a segment of a base URL's path is taken for a token.
 const PATH_TOKEN_BYTES_MIN: usize = 20;
@@ -34,8 +35,6 @@ impl Deref for Masking<'_> {
 impl Access {
     /// Shorter secrets are masked only as whole words, because they would also match parts of ordinary data.
     pub const MASKED_BYTES_MIN: usize = 12;
-    /// Shorter values are not masked at all. They protect nothing, like the dummy passwords that some APIs take.
-    pub const MASKED_WORD_BYTES_MIN: usize = 4;
 
     /// Also masks `secret` in the response.
     pub fn hide(&mut self, secret: String) {
@@ -168,7 +167,7 @@ impl Access {
 
     fn short_secrets(&self) -> impl Iterator<Item = &str> {
         let secrets = self.own_secrets().chain(self.route_secrets.iter().map(String::as_str));
-        secrets.filter(|secret| (Self::MASKED_WORD_BYTES_MIN..Self::MASKED_BYTES_MIN).contains(&secret.len()))
+        secrets.filter(|secret| (MASKED_WORD_BYTES_MIN..Self::MASKED_BYTES_MIN).contains(&secret.len()))
     }
 
     fn route_secrets(&self) -> impl Iterator<Item = &str> {
@@ -230,7 +229,7 @@ fn contains_secret(text: &[u8], secret: &str) -> bool {
     if secret.len() >= Access::MASKED_BYTES_MIN {
         return memmem::find(text, secret.as_bytes()).is_some();
     }
-    secret.len() >= Access::MASKED_WORD_BYTES_MIN && !find_words(text, secret).is_empty()
+    secret.len() >= MASKED_WORD_BYTES_MIN && !find_words(text, secret).is_empty()
 }
 
 fn is_in_header_name(headers: &HeaderMap, secret: &str) -> bool {

@@ -45,11 +45,10 @@ pub(super) use self::request::Provider;
 use self::request::{Parameters, Placeholders};
 pub(super) use self::response::{decode, tokens};
 pub(super) use self::validation::validate;
+use super::TOKEN_BYTES_MAX;
 use crate::TenantError;
 
 pub(super) const RESPONSE_BYTES_MAX: usize = 256 * 1_024;
-/// Maximum length of a token. Every host keeps it in memory, and searches responses for it.
-pub(super) const TOKEN_BYTES_MAX: usize = 16 * 1_024;
 const JWT_BEARER_GRANT: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
 
 /// An authorization that awaits the user's consent.

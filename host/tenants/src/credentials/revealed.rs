@@ -24,9 +24,8 @@ use serde_json::Value;
 use super::app_spec::AppKeys;
 use super::oauth::Tokens;
 use super::template::{self, Variables};
-use super::{Credentials, Document, invalid};
+use super::{Credentials, Document, MASKED_WORD_BYTES_MIN, invalid};
 use crate::TenantError;
-use crate::access::Access;
 
 const ACCOUNT_BYTES_MAX: usize = 255;
 const API_URL_BYTES_MAX: usize = 2_048;
@@ -161,7 +160,7 @@ impl Credentials {
             }
             // In the response to a form's check, the key has been overwritten with asterisks. If a provider names
             // accounts by their keys, all of them would therefore look the same.
-            if account.contains(&"*".repeat(Access::MASKED_WORD_BYTES_MIN)) {
+            if account.contains(&"*".repeat(MASKED_WORD_BYTES_MIN)) {
                 return Err(Refusal::InvalidAccount("must not contain a key, or asterisks in its place".to_owned()));
             }
             if document.is_connection() && document.revealed.account.as_ref().is_some_and(|old| old != account) {

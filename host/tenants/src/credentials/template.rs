@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::Value;
 
-use super::oauth::TOKEN_BYTES_MAX;
+use super::TOKEN_BYTES_MAX;
 
 /// Maximum length of a DNS label (RFC 1035).
 const VALUE_BYTES_MAX: usize = 63;
