@@ -31,7 +31,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout_at;
 
 use super::attempt_result::{AttemptReport, AttemptResult};
-use super::http::origins::OriginPermit;
+use super::origins::OriginPermit;
 use super::request::{self, Identity, WEBHOOK_SIGNATURE};
 use super::send_deadline::SendDeadline;
 use super::timer::Timer;

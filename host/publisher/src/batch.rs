@@ -30,7 +30,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use forebay_core::lanes::DeliveryError;
+use forebay_core::lanes::{DeliveryError, Load};
 use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -41,16 +41,21 @@ use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
-use forebay_store::{Admission, AdmissionRequest, Backoff, OutcomeRecord, Payload, ShardLease, Store, StoreError};
+use forebay_store::{
+    Admission, AdmissionRequest, AttemptOutcome, Backoff, OutcomeRecord, Payload, ShardLease, Store, StoreError,
+};
 use forebay_tenants::{Postponement, PostponementReason};
 use futures_util::future::{join, join_all};
 use metrics::{Counter, Histogram};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
+use tracing::Instrument;
 
 use super::aborts::{Abort, Aborts};
 use super::adapter::CAPABILITY_LOST;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
+use super::answer::{Answer, Recipient, ReusablePermit};
 use super::attempt_result::{AttemptReport, AttemptResult, RetryState};
 use super::backoffs::BackoffWriter;
 use super::claim::{Claim, TimeUpperBound};
@@ -61,7 +66,6 @@ use super::routes::Routes;
 use super::send_deadline::SendDeadline;
 use super::service_log::ServiceLog;
 use super::span::AttemptSpan;
-use super::step_path::{Admitted, Ended, Recipient};
 use super::store_retry::StoreRetry;
 use super::write_guards::WriteGuards;
 
@@ -399,7 +403,7 @@ impl Engine {
     }
 
     /// Makes one attempt, and decides what follows from it. This records nothing of the outcome.
-    pub(super) async fn attempt(&self, admitted: Admitted) -> Ended {
+    async fn attempt(&self, admitted: Admitted) -> Ended {
         let Admitted { lease, mut claim, attempt, mut payload, latest } = admitted;
         let started_at = self.env.clock.monotonic();
         let mut span =
@@ -437,7 +441,7 @@ impl Engine {
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         claim.route.metrics.record_attempt(kind, &report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
-        let profile = profile.filter(|_| abort.is_none());
+        let profile = if abort.is_none() { profile } else { None };
         let lane_delay = self.learn(&mut claim, profile, &report, finished_at - elapsed..finished_at);
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
@@ -466,8 +470,10 @@ impl Engine {
             rejected_with: report.rejected_with,
             ended_at: finished_at,
         };
-        let failure = record.error.as_ref().filter(|_| abort.is_none());
-        if let Some(error) = failure.filter(|_| self.failure_log.should_log(started_at + elapsed)) {
+        if let Some(error) = &record.error
+            && abort.is_none()
+            && self.failure_log.should_log(started_at + elapsed)
+        {
             tracing::warn!(attempt, %error, "delivery attempt failed");
         }
         span.conclude(&outcome, &record);
@@ -532,6 +538,95 @@ impl Engine {
         if now < until {
             self.backoffs.add(Backoff { endpoint, started_at: now, ends_at: until.min(now + Backoff::REQUESTED_MAX) });
         }
+    }
+}
+
+/// Admitted: the attempt is durable, so its request may be sent.
+pub(super) struct Admitted {
+    /// The shard's lease under which the attempt was admitted.
+    pub(super) lease: ShardLease,
+    pub(super) claim: Claim,
+    /// The number of the attempt, from 1.
+    pub(super) attempt: u32,
+    /// `None` if the adapter needs no payload, or if it could not be loaded.
+    pub(super) payload: Option<Payload>,
+    pub(super) latest: TimeUpperBound,
+}
+
+impl Admitted {
+    /// Enters this state from Queued, once the publisher has committed the Publish Admission of a claimed message.
+    fn from_queue(
+        lease: ShardLease,
+        claim: Claim,
+        attempt: u32,
+        payload: Option<Payload>,
+        latest: TimeUpperBound,
+    ) -> Self {
+        Self { lease, claim, attempt, payload, latest }
+    }
+
+    /// Makes the attempt, and has its outcome recorded by the step's run or else by the publisher.
+    pub(super) async fn send(self, engine: Arc<Engine>) {
+        let span = self.claim.message.log_span(self.payload.as_ref().and_then(|payload| payload.work_item_id));
+        let attempt_and_offer = async {
+            let ended = engine.attempt(self).await;
+            ended.offer_to_run(engine.runs.get()).await
+        };
+        let unrecorded = attempt_and_offer.instrument(span).await;
+        // This is outside the span, because the publisher writes the outcomes of many messages in one batch.
+        if let Some(ended) = unrecorded {
+            ended.record_by_publisher(&engine).await;
+        }
+    }
+}
+
+/// Ended: the attempt has a response or has failed, and that outcome is only in memory.
+struct Ended {
+    finished: FinishedAttempt,
+    /// The run and the number of the step, if it is a request or a sleep.
+    step: Option<(WorkItemId, u32)>,
+    /// What the attempt has shown about the load on its destination.
+    load: Load,
+}
+
+impl Ended {
+    /// Offers a step's response to its run as an [`Answer`], and waits until one side has taken charge of it.
+    ///
+    /// Returns `None` if the run has recorded the response, and `self` if the publisher must record the outcome.
+    async fn offer_to_run(mut self, recipient: Option<&Recipient>) -> Option<Self> {
+        let Some((run, number)) = self.step else { return Some(self) };
+        let Some(recipient) = recipient else { return Some(self) };
+        // A failure that has used up the retries is not offered, although it ends the step. The next step could take
+        // over its permits, which would report this attempt to the lane as healthy.
+        if self.finished.record.response().is_none() && self.finished.claim.sleep.is_none() {
+            return Some(self);
+        }
+        let FinishedAttempt { claim, lease, record, may_be_recorded, .. } = &mut self.finished;
+        let outcome = AttemptOutcome { lease: *lease, direct: claim.message.direct(), record: record.clone() };
+        let in_flight_permit = Arc::new(Mutex::new(claim.permit.take()));
+        let ClaimedMessage { id, kind, .. } = claim.message;
+        let permit = ReusablePermit { id, kind, load: self.load, in_flight_permit: Arc::clone(&in_flight_permit) };
+        let (mut answer, offer) = Answer::new(run, number, outcome, recipient.offer_time);
+        answer.permit = Some(permit);
+        answer.ends_sleep = claim.sleep.is_some();
+        (recipient.take)(answer);
+        let is_recorded = offer.is_recorded().await;
+        // The claim gets its permit back, unless the run's next step has taken it over.
+        claim.permit = in_flight_permit.lock().take();
+        // A run also returns its answer after an unconfirmed commit, which may have applied.
+        *may_be_recorded = true;
+        if !is_recorded {
+            return Some(self);
+        }
+        self.finished.settle();
+        None
+    }
+
+    /// Records the outcome in a commit of the publisher's own.
+    ///
+    /// That commit queues the step again if it is to be retried. Otherwise it ends the step and wakes the run.
+    async fn record_by_publisher(self, engine: &Engine) {
+        engine.outcomes.record(self.finished).await;
     }
 }
 

@@ -17,8 +17,8 @@
 //!   may be stale.
 
 mod effective;
-mod key_rules;
 mod settings;
+mod stored_keys;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -41,10 +41,10 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::effective::effective_schema;
-pub use self::key_rules::{KeyRule, StoredKeys};
 pub use self::settings::{
-    InFlightMax, RawDestination, SCHEMA, expand_preset, parse_destination, parse_destination_value,
+    InFlightMax, KeyRule, RawDestination, SCHEMA, expand_preset, parse_destination, parse_destination_value,
 };
+pub use self::stored_keys::StoredKeys;
 use crate::{Publisher, check_secret};
 
 /// Upper bound on the delay before a change made on another host is noticed.

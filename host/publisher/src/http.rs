@@ -16,7 +16,6 @@
 //!   sent.
 
 mod classify;
-pub(super) mod origins;
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -51,9 +50,9 @@ use hyper_util::client::legacy::connect::CaptureConnection;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 
-use self::origins::OriginShares;
 use super::attempt::Attempt;
 use super::attempt_result::{AttemptReport, AttemptResult};
+use super::origins::OriginShares;
 use super::request::Identity;
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
 use super::stand_in::StandIn;
@@ -398,7 +397,7 @@ impl HttpAdapter {
         Err(fail(report))
     }
 
-    /// Takes a permit for the origin of `hop`, after releasing that of the attempt's previous hop. See [`origins`].
+    /// Takes a permit for the origin of `hop`, after releasing that of the attempt's previous hop. See `origins`.
     async fn take_origin_share<'a>(&'a self, attempt: &Attempt<'a>, hop: &Hop) -> Result<(), Box<AttemptReport>> {
         let _pause = attempt.timer.pause();
         drop(attempt.origin_permit.lock().take());

@@ -6,8 +6,8 @@
 //! Because of Publish Admission, a crash cannot hide a request that was sent. `batch` makes it for a queued message,
 //! and a run makes it for a step that its lane can send at once. Both then go through `Engine::attempt`, also in
 //! `batch`, to the destination's `adapter`, which is `http` or `sql`. A step's response is read in `step` and offered
-//! to its run. `outcomes` records whatever no run has recorded. Start with `step_path`, which has the states of this
-//! path and their transitions.
+//! to its run as an `answer`. `outcomes` records whatever no run has recorded. Start with `step_path`, which shows the
+//! states of this path and their transitions.
 //!
 //! Invariants:
 //! - A destination is called only after the admission is durable, and only while the host's heartbeat is valid.
@@ -28,6 +28,7 @@ pub mod simulated;
 mod aborts;
 mod adapter;
 mod admission;
+mod answer;
 mod backoffs;
 mod batch;
 mod claim;
@@ -46,6 +47,7 @@ mod attempt;
 mod attempt_result;
 mod download;
 mod http;
+mod origins;
 mod registration;
 mod request;
 mod send_deadline;
@@ -74,6 +76,7 @@ use aborts::Aborts;
 use adapter::{Adapter, HttpDestination};
 pub use adapter::{CAPABILITY_LOST, SigningSecretError, check_secret};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
+pub use answer::{Answer, OFFER_TIME_MAX, Offer, ReusablePermit};
 use backoffs::BackoffWriter;
 use batch::Engine;
 use claim::Claim;
@@ -101,7 +104,7 @@ pub use sql::{Databases, Preparation};
 use sql::{SqlContext, SqlDestination, StatementCache};
 pub use stand_in::StandIn;
 pub use step_lanes::{DIRECT_STEPS_MAX, NewStep, PermitChannel, PermitRequest, StepLanes};
-pub use step_path::{Answer, ClaimedSteps, OFFER_TIME_MAX, Offer, ReusablePermit, StepPermit};
+pub use step_path::{ClaimedSteps, StepPermit};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
@@ -407,7 +410,7 @@ impl Publisher {
     /// Offers the response of each step to `runs`, which must not block, before recording it. A run has `offer_time` to
     /// begin its commit, which is [`OFFER_TIME_MAX`] except in tests. Only the first call has an effect.
     pub fn offer_answers_to(&self, offer_time: Duration, runs: impl Fn(Answer) + Send + Sync + 'static) {
-        _ = self.engine.runs.set(step_path::Recipient { take: Box::new(runs), offer_time });
+        _ = self.engine.runs.set(answer::Recipient { take: Box::new(runs), offer_time });
     }
 
     /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt. A

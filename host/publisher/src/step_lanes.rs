@@ -28,9 +28,10 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
+use super::answer::{Answer, ReusablePermit};
 use super::message::{ClaimKind, ClaimedMessage, ServiceGap};
 use super::relay::{Relay, RelayPermit, RelayRequest};
-use super::step_path::{Answer, ClaimedSteps, ReusablePermit, StepPermit};
+use super::step_path::{ClaimedSteps, StepPermit};
 
 /// The longest wait for a session's reply. A request to the store can delay a session.
 const WAIT_MAX: Duration = Duration::from_secs(1);

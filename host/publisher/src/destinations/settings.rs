@@ -42,13 +42,47 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::key_rules::KeyRule::{self, Audited, Http, Limit, Owned, Shared, Sql, Tenant};
+use self::KeyRule::{Audited, Http, Limit, Owned, Shared, Sql, Tenant};
 
 /// The JSON Schema of a destination's keys.
 pub static SCHEMA: LazyLock<Value> = LazyLock::new(schema::generate::<RawDestination>);
 
 /// Maximum length of the name and of the value of one of a destination's `headers`.
 const HEADER_BYTES_MAX: usize = 256;
+
+/// A rule in the `x-rules` of a key.
+///
+/// A key without rules applies to every destination, only an operator may set it, and its text is not audited.
+#[derive(Debug, Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyRule {
+    /// A tenant's token may set it on the tenant's own destinations.
+    Tenant,
+    /// Once an operator has set it, a tenant's token can no longer change it.
+    Limit,
+    /// The audit log records its value, which must not be able to hold a secret.
+    Audited,
+    /// Only for a tenant's own destination.
+    Owned,
+    /// Only for a shared destination, because it can affect other tenants.
+    Shared,
+    /// Only for an HTTP destination.
+    Http,
+    /// Only for a database.
+    Sql,
+}
+
+impl KeyRule {
+    /// Returns `true` if `key` has this rule. An unknown key has none.
+    pub fn applies_to(self, key: &str) -> bool {
+        SCHEMA["properties"][key]["x-rules"].as_array().is_some_and(|rules| rules.contains(&json!(self)))
+    }
+
+    /// Returns the keys that have this rule.
+    pub fn keys(self) -> impl Iterator<Item = &'static str> {
+        schema::properties(&SCHEMA).map(|(key, _)| key).filter(move |key| self.applies_to(key))
+    }
+}
 
 /// Host-wide in-flight limits, shared by all destinations.
 #[derive(Debug, Clone, Copy)]
