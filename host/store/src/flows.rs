@@ -6,8 +6,9 @@
 //! A run's [`FlowChanges`] are written by the transaction that finishes or suspends its WorkItem, so the lease fences
 //! them too. A run without changes causes no statement here.
 //!
-//! `runs` carries out what runs do to each other, such as signals, children and cancellation.
+//! `runs` carries out what runs do to each other, such as `signals`, children and cancellation.
 
+pub(crate) mod cancelled_chains;
 pub(crate) mod direct;
 pub(crate) mod disposal;
 pub(crate) mod inheritance;
@@ -21,6 +22,7 @@ pub(crate) mod resume;
 pub(crate) mod run_feed;
 pub(crate) mod runs;
 pub(crate) mod schedules;
+pub(crate) mod signals;
 pub(crate) mod summary;
 pub(crate) mod timers;
 

@@ -50,15 +50,14 @@ use std::time::Duration;
 
 pub use catalog::blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
 pub use catalog::connections::CONNECTION_KIND;
-pub use catalog::connections::notices::ConnectionChange;
 pub use catalog::packs::statements::RunGeneration;
 pub use catalog::packs::{
     ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
     ServingGeneration, StoredManifest,
 };
 pub use catalog::resources::{
-    CREDENTIAL_KIND, REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome,
-    SCHEDULES_KIND, SECRET_KIND, TENANT_KIND, TOKEN_KIND,
+    CREDENTIAL_KIND, ConnectionChange, REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp,
+    ResourceOutcome, SCHEDULES_KIND, SECRET_KIND, TENANT_KIND, TOKEN_KIND,
 };
 pub use commit::request_shares::RequestShares;
 pub use commit::rewind::hold::HoldCursor;
@@ -86,6 +85,7 @@ pub use delivery::shards::hosts::{BlockedLane, HOSTS_MAX, Heartbeat, Membership,
 pub use delivery::shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use delivery::shards::{ShardLease, ShardRow};
 pub use error::StoreError;
+pub use flows::cancelled_chains::CancelMode;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
 pub use flows::records::change_feed::{ChangeCursor, InvalidChangeCursor};
@@ -95,7 +95,7 @@ pub use flows::run_feed::reader::{
 };
 pub use flows::run_feed::streams::StreamWriter;
 pub use flows::run_feed::topics::READERS_PER_RUN_MAX;
-pub use flows::runs::cancel::{CancelMode, CancelRunOutcome};
+pub use flows::runs::cancel::CancelRunOutcome;
 pub use flows::runs::lookup::Callback;
 pub use flows::runs::truncation::JournalTail;
 pub use flows::runs::waiters::RunResponse;
@@ -132,13 +132,12 @@ pub use operations::maintenance::reader::Reader;
 pub use operations::maintenance::readiness::CoverageScan;
 pub use operations::maintenance::resize::resize_shards;
 pub use operations::maintenance::transfer::{Moved, move_store};
-pub use operations::query::filter::{AttemptFailure, EventFilter, MessageFilter, RunFilter};
+pub use operations::query::filter::{AttemptFailure, EventFilter, MessageFilter, Reach, RunFilter, RunFollower};
 pub use operations::query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
 pub use operations::query::messages::is_message_cursor;
 pub use operations::query::owners::RowId;
 pub use operations::query::peek::{PEEK_ROWS_MAX, PeekRequest};
-pub use operations::query::runs::following::{Reach, RunFollower};
-pub use operations::query::runs::{PendingRequest, RunCursor, RunStart, StoredRun};
+pub use operations::query::runs::{PendingRequest, RunCursor, RunStart, STUCK_AFTER, StoredRun};
 pub use operations::query::scan::SCAN_ROWS_MAX;
 pub use operations::query::stats::{ExactStats, Stats};
 pub use operations::retention::generations::ClosedGenerations;
@@ -148,9 +147,7 @@ pub use operations::retention::{
 };
 pub use operations::watchdog::Overview;
 pub use operations::watchdog::messages::{MessageScan, ShardProgress, WatchedMessage};
-pub use operations::watchdog::runs::{
-    LastTick, QueueEnd, QueueProgress, RunCount, STUCK_AFTER, StuckRuns, WaitingCursor,
-};
+pub use operations::watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, StuckRuns, WaitingCursor};
 pub use queue::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use queue::compat::{LegacyScan, SchedulerLease};
 pub use queue::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};

@@ -11,7 +11,8 @@
 //! (`drain`). `sweep` repairs ordering lanes whose next run was not made ready, and `owners` ends a connection's runs.
 //!
 //! An app's route first ties a request to the customer's account at the provider (`signatures`), and keeps the events
-//! that no tenant can take yet (`parked`). `compat` shares the queue with legacy workers.
+//! that no tenant can take yet (`parked`). `compat` shares the queue with legacy workers, and `mirrors` decides
+//! which side runs an Event.
 
 pub(crate) mod create;
 pub(crate) mod duplicates;
@@ -61,3 +62,4 @@ pub(crate) mod sweep;
 pub(crate) mod unfinished;
 
 pub(crate) mod compat;
+pub(crate) mod mirrors;

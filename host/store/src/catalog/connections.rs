@@ -8,7 +8,7 @@
 //! - A route's secret is deleted in the commit in which the last connection gives it up.
 //! - The cleanup of a connection ends with deleting what its schedules have stored.
 
-pub(crate) mod notices;
+pub(super) mod notices;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,9 +20,8 @@ use forebay_core::model::names::{ConnectionName, CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, query};
 
-use self::notices::ConnectionChange;
 use super::accounts;
-use super::resources::{self, CREDENTIAL_KIND, ResourceKey, ResourceOp, SCHEDULES_KIND, SECRET_KIND};
+use super::resources::{self, CREDENTIAL_KIND, ConnectionChange, ResourceKey, ResourceOp, SCHEDULES_KIND, SECRET_KIND};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::flows::schedules;

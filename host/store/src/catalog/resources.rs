@@ -18,14 +18,13 @@
 
 use std::borrow::Cow;
 
+use forebay_api::ConnectionCause;
 use forebay_core::model::connection::{ConnectionNumber, Transition};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
 use forebay_sql::{Connection, SqlError, columns, from_row, query, row_struct};
 
-use super::connections::Effect;
-use super::connections::notices::{self, ConnectionChange};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Resources;
@@ -44,10 +43,6 @@ pub const TOKEN_KIND: &str = "token";
 pub const REWINDS_KIND: &str = "rewinds";
 
 const PAGE_ROWS: u32 = 1_000;
-/// The number of rows to declare for the removal of a tenant, which notifies the application of each of its
-/// connections. The writer reserves the keys of new rows in advance, enough for two notifications per declared row, and
-/// a tenant has at most 1,024 named `default`. Half a row is added for each of the others.
-const TENANT_REMOVAL_ROWS: usize = 512;
 /// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.
 const PURGE_LOG_VERSIONS: u64 = 1 << 16;
 
@@ -69,7 +64,7 @@ impl ResourceKey {
     }
 
     /// Returns the stored tenant, which is empty for a shared resource.
-    fn tenant(&self) -> &str {
+    pub(super) fn tenant(&self) -> &str {
         self.tenant.as_ref().map_or("", TenantName::as_str)
     }
 }
@@ -129,6 +124,17 @@ pub enum ResourceOp {
     ///
     /// This is how a shared destination is deleted together with the tenants' overrides for it.
     PurgeWith(&'static str),
+}
+
+/// A change of a connection that the application is told of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionChange {
+    /// It can be used.
+    Ready(ConnectionCause),
+    /// The customer has to connect again.
+    Rejected(ConnectionCause),
+    /// Its grant is gone.
+    Removed(ConnectionCause),
 }
 
 /// A request to change a resource.
@@ -191,7 +197,7 @@ const CHANGED: &str = "
     SELECT kind, tenant, name, id, document, unique_key, version, removed, changed_at FROM resource
     WHERE version > :after ORDER BY version LIMIT :limit";
 
-const LOCK: &str = "
+pub(super) const LOCK: &str = "
     SELECT id, version, removed, unique_key FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name
     FOR UPDATE";
 
@@ -203,12 +209,6 @@ const LOCK_KIND_OF_TENANT: &str = "
     SELECT kind, tenant, name, id, document, unique_key, version, removed, changed_at FROM resource
     WHERE kind = :kind AND tenant = :tenant FOR UPDATE";
 
-const COUNT_PLAIN: &str =
-    "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name NOT LIKE '%.%'";
-const COUNT_DOTTED: &str = "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name LIKE '%.%'";
-
-const LOCK_HOLDER: &str = "SELECT id FROM resource WHERE unique_key = :unique_key FOR UPDATE";
-
 const INSERT: &str = "
     INSERT INTO resource (kind, tenant, name, document, unique_key, id, version, removed, created_at, changed_at)
     VALUES (:kind, :tenant, :name, :document, :unique_key, :version, :version, 0, :now, :now)";
@@ -217,13 +217,7 @@ const UPDATE: &str = "
     UPDATE resource SET document = :document, unique_key = :unique_key, version = :version, removed = 0, changed_at = :now
     WHERE kind = :kind AND tenant = :tenant AND name = :name";
 
-const REMOVE: &str = "
-    UPDATE resource SET version = :version, removed = 1, changed_at = :now
-    WHERE kind = :kind AND tenant = :tenant AND name = :name";
-
-const PURGE: &str = "DELETE FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name";
-const LOCK_NAMED: &str = "SELECT id FROM resource WHERE kind = :kind AND name = :name FOR UPDATE";
-const PURGE_NAMED: &str = "DELETE FROM resource WHERE kind = :kind AND name = :name";
+pub(super) const PURGE: &str = "DELETE FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name";
 const LOCK_OWNED: &str = "SELECT id FROM {batch} {join} resource ON tenant = :tenant FOR UPDATE OF resource";
 const PURGE_OWNED: &str = "DELETE FROM resource WHERE tenant IN {batch}";
 
@@ -235,28 +229,7 @@ const PURGES: &str = "SELECT version, resource_id FROM resource_purge WHERE vers
 const LOG_PURGES: &str = "INSERT INTO resource_purge (version, resource_id) VALUES {batch}";
 const TRIM_PURGES: &str = "DELETE FROM resource_purge WHERE version <= :version";
 
-const LOCK_TENANT: &str = "SELECT deleted_at FROM tenant WHERE name = :tenant FOR UPDATE";
-const CREATE_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES (:tenant, :now)";
-const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = :now WHERE name = :tenant";
-
 impl Resources<'_> {
-    /// Changes a resource.
-    ///
-    /// # Errors
-    ///
-    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
-    pub async fn change(self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
-        let removes_tenant = change.key.kind == TENANT_KIND && change.op == ResourceOp::Remove;
-        let notifies = self.store.messages().notification_destination().is_some();
-        let mut rows = 1;
-        if removes_tenant && notifies {
-            let count = query!(COUNT_DOTTED, kind = CREDENTIAL_KIND, tenant = change.key.tenant());
-            let named: Option<u64> = self.store.query_optional(count).await?;
-            rows = TENANT_REMOVAL_ROWS + named.unwrap_or(0).div_ceil(2) as usize;
-        }
-        self.store.write_rows("change_resource", rows, move |tx| Box::pin(apply(tx, change))).await
-    }
-
     /// Changes the tokens of `tenant`, or any tokens, in one transaction, so that none is created meanwhile. Returns
     /// them as they were before.
     ///
@@ -402,103 +375,17 @@ from_row!(|row| ResourceKey {
 from_row!(Resource { key, id, document, unique_key, version, removed, changed_at });
 
 row_struct! {
-    struct LockedResource {
-        id: u64,
-        version: u64,
-        removed: bool,
-        unique_key: Option<String>,
+    pub(super) struct LockedResource {
+        pub(super) id: u64,
+        pub(super) version: u64,
+        pub(super) removed: bool,
+        pub(super) unique_key: Option<String>,
     }
 }
 
 /// Keeps other transactions from changing any resource, and returns the latest version.
 pub(crate) async fn lock_all(tx: &mut Transaction<'_>) -> Result<u64, SqlError> {
     tx.connection.query_one(query!(LOCK_HEAD)).await
-}
-
-/// Checks a change against the current rows, and buffers its writes if it is allowed.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, SqlError> {
-    use ResourceOp::{Set, SetConnection, SetUnique};
-
-    let ResourceChange { key, op, expected, count_max, now } = change;
-    let kind = &*key.kind;
-    let tenant = key.tenant();
-    let name = key.name.as_str();
-    let head = lock_all(tx).await?;
-    let row: Option<LockedResource> = tx.connection.query_optional(query!(LOCK, kind, tenant, name)).await?;
-    let current = row.as_ref().filter(|row| !row.removed).map_or(0, |row| row.version);
-    if expected.is_some_and(|expected| expected != current) {
-        return Ok(ResourceOutcome::Stale(current));
-    }
-    // A new resource needs a live tenant, and the resource that stands for a tenant also creates or deletes its row.
-    if let Some(tenant) = &key.tenant
-        && (row.is_none() || kind == TENANT_KIND)
-    {
-        let deleted_at: Option<Option<Timestamp>> = tx.connection.query_optional(query!(LOCK_TENANT, tenant)).await?;
-        // `None` is a tenant that does not exist, `Some(None)` a live one, and `Some(Some(_))` one that is being
-        // erased.
-        match (deleted_at, &op) {
-            (None, Set(_)) if kind == TENANT_KIND => tx.connection.buffer(query!(CREATE_TENANT, tenant, now)),
-            (Some(None), ResourceOp::Remove) if row.is_some() => {
-                tx.connection.buffer(query!(DELETE_TENANT, tenant, now));
-                // The writer caches which tenants exist.
-                tx.authority.forget(tenant);
-            }
-            (Some(None), _) => {}
-            (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoTenant),
-        }
-    }
-    let is_connection = row.as_ref().is_some_and(|row| row.unique_key.is_some());
-    let Some(effect) = Effect::of(tx, &key, &op, is_connection).await? else {
-        return Ok(ResourceOutcome::Stale(current));
-    };
-    let unique_key = unique_key_of(&op);
-    let unique_key = unique_key.as_deref();
-    if unique_key.is_some() {
-        let holder: Option<u64> = tx.connection.query_optional(query!(LOCK_HOLDER, unique_key)).await?;
-        if holder.is_some() && holder != row.as_ref().map(|row| row.id) {
-            return Ok(ResourceOutcome::Taken);
-        }
-    }
-    let is_set = matches!(op, Set(_) | SetUnique { .. } | SetConnection { .. });
-    if is_set && row.is_none() {
-        let count =
-            if name.contains('.') { query!(COUNT_DOTTED, kind, tenant) } else { query!(COUNT_PLAIN, kind, tenant) };
-        let others: u64 = tx.connection.query_one(count).await?;
-        if count_max.is_some_and(|max| others >= max as u64) {
-            return Ok(ResourceOutcome::TooMany);
-        }
-    }
-    if !is_set && row.is_none() {
-        return Ok(ResourceOutcome::NotFound);
-    }
-    let head = effect.save(tx, &key, head, now).await?;
-    let version = match op {
-        Set(document) | SetUnique { document, .. } | SetConnection { document, .. } => {
-            let write = if row.is_some() { update } else { insert };
-            write(tx, &key, document, unique_key, head, now)
-        }
-        ResourceOp::Remove => {
-            if kind == TENANT_KIND
-                && let Some(tenant) = &key.tenant
-            {
-                notices::report_tenant_deleted(tx, tenant, head + 1, now).await?;
-            }
-            tx.connection.buffer(query!(REMOVE, kind, tenant, name, version = head + 1, now));
-            advance_head(tx, head, head + 1);
-            head + 1
-        }
-        op @ (ResourceOp::Purge | ResourceOp::Erase | ResourceOp::PurgeWith(_)) => {
-            let mut ids = Vec::new();
-            if let ResourceOp::PurgeWith(kind) = op {
-                ids = tx.connection.query_all(query!(LOCK_NAMED, kind, name)).await?;
-                tx.connection.buffer(query!(PURGE_NAMED, kind, name));
-            }
-            ids.extend(row.map(|row| row.id));
-            tx.connection.buffer(query!(PURGE, kind, tenant, name));
-            log_purges(tx, head, ids)
-        }
-    };
-    Ok(ResourceOutcome::Applied(version))
 }
 
 /// Creates a resource with the version after `head`, which must be locked. Returns that version.
@@ -546,15 +433,6 @@ pub(super) async fn purge_if_present(tx: &mut Transaction<'_>, key: &ResourceKey
     Ok(log_purges(tx, head, vec![row.id]))
 }
 
-/// Returns the key that no other resource may have once `op` has been applied.
-fn unique_key_of(op: &ResourceOp) -> Option<String> {
-    match op {
-        ResourceOp::SetUnique { unique_key, .. } => Some(unique_key.clone()),
-        ResourceOp::SetConnection { unique_key, .. } => unique_key.clone(),
-        _ => None,
-    }
-}
-
 /// Deletes all resources of `tenants`.
 pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), SqlError> {
     let head = lock_all(tx).await?;
@@ -578,7 +456,7 @@ pub(crate) async fn empty_tenants(tx: &mut Transaction<'_>, tenants: &[TenantNam
 }
 
 /// Gives each deletion a version after `head`, which must be locked. Returns the last one.
-fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> u64 {
+pub(super) fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> u64 {
     let last = head + ids.len() as u64;
     tx.connection.buffer((head + 1..).zip(ids).map(|(version, resource_id)| query!(LOG_PURGES, version, resource_id)));
     // Only a logged purge may trim the log. It tells hosts that older entries are missing.
@@ -589,7 +467,7 @@ fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> u64 {
     last
 }
 
-fn advance_head(tx: &mut Transaction<'_>, head: u64, version: u64) {
+pub(super) fn advance_head(tx: &mut Transaction<'_>, head: u64, version: u64) {
     tx.connection.buffer_exact(query!(SET_HEAD, head, version));
     tx.resources_changed = true;
 }

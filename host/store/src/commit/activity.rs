@@ -24,7 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout_at;
 
 use crate::Store;
-use crate::commit::monitor::wakeups::{Peers, Wakeup};
+use crate::commit::wakeups::{Peers, Wakeup};
 
 /// Time without a change or a failure after which the store is quiet.
 const QUIET_AFTER: Duration = Duration::from_secs(5);

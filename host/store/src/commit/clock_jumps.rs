@@ -23,7 +23,7 @@ use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
 use forebay_sql::{Class, Connection, SqlError, from_row, query};
 
-use super::transaction::{Scope, Transaction, TxClock};
+use super::transaction::{LatestJump, Scope, Transaction, TxClock};
 use crate::delivery::messages::sequencer::TRIM;
 use crate::delivery::shards::gates;
 use crate::{ShardId, Store, StoreError};
@@ -124,21 +124,6 @@ pub(crate) enum JumpRole {
     Sharing,
     /// The transaction accepts the pending jump.
     Accepting,
-}
-
-/// Converts the times of requests that were made before the latest acceptance, and are committed after it.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LatestJump {
-    pub(crate) jump: AcceptedJump,
-    /// The store's time.
-    pub(crate) now: Timestamp,
-}
-
-impl LatestJump {
-    /// See [`AcceptedJump::correction`].
-    pub(crate) fn correction(latest: Option<Self>, recent: Timestamp) -> i64 {
-        latest.map_or(0, |Self { jump, now }| jump.correction(recent, now))
-    }
 }
 
 impl Store {

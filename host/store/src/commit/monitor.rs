@@ -4,8 +4,6 @@
 //! the sessions of hosts that have stopped in the middle of a request, and looks for the old snapshot that keeps
 //! PostgreSQL from removing dead row versions (the [`horizon`]).
 
-pub(crate) mod wakeups;
-
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +17,7 @@ use forebay_sql::{Row, SqlError, query};
 use tokio::time::sleep_until;
 
 use crate::Store;
+use crate::commit::wakeups;
 use crate::commit::writer::durability::Notifiers;
 
 /// Minimum time between two notifications of one host. Wakeups that arise meanwhile are merged.

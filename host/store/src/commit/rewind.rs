@@ -20,6 +20,7 @@
 pub(crate) mod hold;
 pub(crate) mod record;
 pub(crate) mod restore;
+mod survey;
 
 use std::fs::File;
 use std::io::{self, Write as _};

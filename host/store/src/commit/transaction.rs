@@ -20,6 +20,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use forebay_core::clock::WallTime;
+use forebay_core::model::clock_history::AcceptedJump;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::PackName;
@@ -40,7 +41,6 @@ use self::incidents::IncidentDeltas;
 use self::milestone::Milestone;
 use self::notifications::PendingNotifications;
 use self::usage::UsageByTenant;
-use super::clock_jumps::LatestJump;
 use super::outages::Outages;
 use crate::delivery::sharding::Partitions;
 use crate::error::StoreError;
@@ -81,6 +81,21 @@ pub(crate) struct Scope {
 }
 
 from_row!(Scope { pack, work_type, generation });
+
+/// Converts the times of requests that were made before the latest acceptance, and are committed after it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LatestJump {
+    pub(crate) jump: AcceptedJump,
+    /// The store's time.
+    pub(crate) now: Timestamp,
+}
+
+impl LatestJump {
+    /// See [`AcceptedJump::correction`].
+    pub(crate) fn correction(latest: Option<Self>, recent: Timestamp) -> i64 {
+        latest.map_or(0, |Self { jump, now }| jump.correction(recent, now))
+    }
+}
 
 /// An open write transaction.
 pub(crate) struct Transaction<'c> {

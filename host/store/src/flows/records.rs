@@ -34,7 +34,7 @@ use self::change_feed::TOMBSTONE_LIFETIME;
 use self::counters::Counters;
 use crate::catalog::{accounts, connections};
 use crate::commit::transaction::Transaction;
-use crate::flows::runs::signals;
+use crate::flows::signals;
 use crate::handles::Records;
 use crate::{Page, PageRequest, StoreError};
 

@@ -15,11 +15,9 @@
 //! transaction may be waiting for that parent.
 
 pub(crate) mod cancel;
-pub(crate) mod cancelled_chains;
 pub(crate) mod children;
 mod descendants;
 pub(crate) mod lookup;
-pub(crate) mod signals;
 pub(crate) mod truncation;
 pub(crate) mod waiters;
 pub(crate) mod wind_down;
@@ -41,16 +39,17 @@ use forebay_core::model::trace::TraceContext;
 use forebay_sql::{SqlError, columns, corrupt, query, row_struct};
 use sha2::{Digest, Sha256};
 
-use self::cancel::{CancelMode, CancelRunOutcome};
+use self::cancel::CancelRunOutcome;
 use self::children::NewChild;
-use self::signals::{NewWait, Rendezvous};
 use crate::catalog::blobs::references;
 use crate::commit::transaction::effects::{Ending, WindDown};
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
+use crate::flows::cancelled_chains::{self, CancelMode};
 use crate::flows::records;
 use crate::flows::records::step::StepOnRecords;
 use crate::flows::resume::{self, StepKey};
+use crate::flows::signals::{NewWait, Rendezvous};
 use crate::handles::Runs;
 use crate::queue::contention::OnBusy;
 use crate::queue::enqueue::EncodedWebhook;

@@ -27,7 +27,7 @@ use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Lock, SqlError, columns, query, row_struct};
 
-use super::runs::cancelled_chains;
+use super::cancelled_chains;
 use crate::commit::transaction::Transaction;
 
 /// Maximum number of ancestors that a timer's run keeps, from the root down. Timers and children can start each other

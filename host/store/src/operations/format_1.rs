@@ -23,9 +23,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use self::accounts::OldAccounts;
-use super::maintenance::transaction::in_transaction;
 use crate::StoreError;
 use crate::catalog::resources;
+use crate::commit::repair::in_transaction;
 use crate::commit::transaction::Transaction;
 use crate::delivery::messages::transitions::MessageSet;
 use crate::delivery::shards::ShardSet;

@@ -15,7 +15,7 @@ use metrics::{counter, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
 use crate::StoreError;
-use crate::commit::monitor::wakeups;
+use crate::commit::wakeups;
 use crate::handles::HealthChecks;
 
 const ERRORS: &str = "forebay_store_errors_total";

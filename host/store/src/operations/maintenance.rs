@@ -11,5 +11,4 @@ pub(crate) mod reader;
 pub(crate) mod readiness;
 pub(crate) mod replaced;
 pub(crate) mod resize;
-pub(crate) mod transaction;
 pub(crate) mod transfer;

@@ -24,8 +24,8 @@ use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 use super::budget::BudgetRead;
 use super::candidate::{BY_ID, Candidate, DelayedRow, Range, make_ready};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, LeaseGrant, lease_expired, scopes};
-use super::compat::ownership;
 use super::fairness::ReadyPages;
+use super::mirrors;
 use super::ordinal::is_replay;
 use super::{collecting, crashes, postponements, rebind};
 use crate::commit::transaction::{Results, Scope, Transaction};
@@ -212,7 +212,7 @@ pub(crate) async fn acquire(
 ) -> Result<Vec<ClaimedWorkItem>, SqlError> {
     // While a pack is replacing an external legacy worker, both can claim the same Events. This takes such Events for
     // the pack, and drops the candidates whose Events the worker holds or has finished.
-    let candidates = ownership::arbitrate(tx, candidates, grant.now).await?;
+    let candidates = mirrors::arbitrate(tx, candidates, grant.now).await?;
     if candidates.is_empty() {
         return Ok(Vec::new());
     }

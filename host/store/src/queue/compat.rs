@@ -15,8 +15,9 @@
 //! WorkItems before it knows their Events, so it skips locked Events and treats them as leased, which prevents
 //! deadlocks as locking the Event first would.
 //!
-//! To remove the feature, delete each crate's `compat` module, the `cutover` command and the calls that the compiler
-//! then reports. Drop `cutover`, `legacy_event`, `scheduler_lease` and `work_item.mirror` in a later release.
+//! To remove the feature, delete each crate's `compat` module, `queue::mirrors`, the `cutover` command and the calls
+//! that the compiler then reports. Drop `cutover`, `legacy_event`, `scheduler_lease` and `work_item.mirror` in a later
+//! release.
 //!
 //! Invariants:
 //! - A mirror is claimed, superseded or dead-lettered only while its Event is locked, and is fenced by the same commit.
@@ -27,7 +28,6 @@ mod backfill;
 mod cutover;
 pub(crate) mod guard;
 pub(crate) mod intake;
-pub(crate) mod ownership;
 mod scheduler_lease;
 pub(crate) mod stats;
 pub(crate) mod worker;

@@ -23,8 +23,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{SqlError, query};
 
-use super::compat::ownership;
 use super::kinship::Relative;
+use super::mirrors;
 use super::promotion;
 use super::unfinished::{BATCH_ROWS, UnfinishedRun};
 use crate::StoreError;
@@ -158,7 +158,7 @@ async fn apply(
             // A mirror may be failed only if the pack can take its Event, so that the two sides never both record an
             // outcome. The others stay.
             let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.run.ordinal, row.epoch)).collect();
-            let verdicts = ownership::take(tx, mirrors, now).await?;
+            let verdicts = mirrors::take(tx, mirrors, now).await?;
             rows.retain(|row| verdicts.grants(row.run.ordinal));
             let message = format!("ended as failed when an operator drained generation {from}");
             mark_dead(tx, &rows, &Failure::new(FailureClass::Host, message), now).await?;

@@ -12,7 +12,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, query};
 
-use super::compat::ownership;
+use super::mirrors;
 use super::unfinished::{self, BATCH_ROWS, UnfinishedRun};
 use super::{dead_heads, drain};
 use crate::StoreError;
@@ -67,7 +67,7 @@ async fn end(tx: &mut Transaction<'_>, ordinals: Vec<i64>, now: Timestamp) -> Re
     rows.retain(|row| !row.run.state.is_terminal());
     // A run whose Event a legacy worker has taken ends with that worker's outcome.
     let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.run.ordinal, row.epoch)).collect();
-    let verdicts = ownership::take(tx, mirrors, now).await?;
+    let verdicts = mirrors::take(tx, mirrors, now).await?;
     let (taken, left): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| verdicts.grants(row.run.ordinal));
     let failure = Failure::new(FailureClass::AccountChanged, AccountError::Changed.to_string());
     drain::mark_dead(tx, &taken, &failure, now).await?;

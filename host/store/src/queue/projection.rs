@@ -27,7 +27,7 @@ use forebay_core::model::names::RouteName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query, row_struct};
 
-use super::compat::ownership;
+use super::mirrors;
 use super::supersede::{self, SupersededItem};
 use crate::commit::transaction::{Scope, Transaction};
 
@@ -68,7 +68,7 @@ pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Tim
     // *mirror*. The pack must take such an Event before superseding it, or the worker would still run it. If the worker
     // has it already, the item stays in the lane. The 0 is the item's number of claims: a queued one has had none.
     let mirrors = queued.iter().filter(|queued| queued.is_mirror).map(|queued| (queued.ordinal, 0)).collect();
-    let verdicts = ownership::take(tx, mirrors, now).await?;
+    let verdicts = mirrors::take(tx, mirrors, now).await?;
     queued.retain(|queued| verdicts.grants(queued.ordinal));
     let superseded = queued.into_iter().map(|queued| SupersededItem {
         ordinal: queued.ordinal,

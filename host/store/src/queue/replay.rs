@@ -46,8 +46,8 @@ use crate::StoreError;
 use crate::catalog::connections;
 use crate::commit::transaction::usage::UsageByTenant;
 use crate::commit::transaction::{Scope, Transaction};
+use crate::flows::cancelled_chains;
 use crate::flows::inheritance::{self, Inheritance};
-use crate::flows::runs::cancelled_chains;
 use crate::handles::Work;
 
 /// Result of [`Work::replay`](crate::handles::Work::replay).

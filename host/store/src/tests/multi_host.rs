@@ -7,8 +7,8 @@ use forebay_sql::sequences::Sequences;
 use futures_util::future::join_all;
 
 use super::*;
+use crate::commit::repair::in_transaction;
 use crate::commit::transaction::Transaction;
-use crate::operations::maintenance::transaction::in_transaction;
 
 mod read_timeout;
 

@@ -5,7 +5,8 @@ use forebay_sql::explainable;
 
 use super::*;
 use crate::catalog::packs;
-use crate::flows::runs::{signals, wind_down};
+use crate::flows::runs::wind_down;
+use crate::flows::signals;
 use crate::flows::{journal, resume};
 use crate::operations::watchdog::{messages, runs};
 use crate::queue::{candidate, claiming, drain, finalize, handoff, lane, owners, projection, promotion, supersede};

@@ -9,7 +9,7 @@ use forebay_sql::server::Server;
 use forebay_sql::side_connection::SideConnection;
 
 use super::*;
-use crate::commit::monitor::wakeups::Wakeup;
+use crate::commit::wakeups::Wakeup;
 use crate::commit::writer::durability::Completion;
 use crate::queue::survey::ChangedWork;
 

@@ -14,22 +14,11 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query};
 
-use crate::catalog::resources::{CREDENTIAL_KIND, ResourceKey};
+use crate::catalog::resources::{CREDENTIAL_KIND, ConnectionChange, ResourceKey};
 use crate::commit::transaction::Transaction;
 
 const DELETED_AT: &str = "SELECT deleted_at FROM tenant WHERE name = :tenant";
 const NAMES: &str = "SELECT name FROM resource WHERE kind = :kind AND tenant = :tenant AND unique_key IS NOT NULL";
-
-/// A change of a connection that the application is told of.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConnectionChange {
-    /// It can be used.
-    Ready(ConnectionCause),
-    /// The customer has to connect again.
-    Rejected(ConnectionCause),
-    /// Its grant is gone.
-    Removed(ConnectionCause),
-}
 
 /// Reports the change of the credential `key`, which has the grant of the connection `number`.
 pub(super) async fn report(

@@ -27,12 +27,13 @@ use forebay_core::model::restored::RestoredWork;
 use forebay_core::model::tenant::RestoredHold;
 use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_sql::backup::BACKUP_WRITER;
-use forebay_sql::witness::{BACKUP_MARK, REWINDS, Witness};
+use forebay_sql::witness::{ANNOUNCE, ANNOUNCEMENT_SLOT, BACKUP_MARK, REWINDS, Witness};
 use forebay_sql::{Connection, SqlError, columns, corrupt, query};
 use serde::{Deserialize, Serialize};
 
-use super::hold;
+use super::survey;
 use crate::StoreError;
+use crate::catalog::resource_changes;
 use crate::catalog::resources::{self, REWINDS_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, TOKEN_KIND};
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::incidents::{IncidentKey, IncidentKind};
@@ -52,6 +53,7 @@ const REQUEST_MS: &str = "SELECT value FROM mark WHERE name = 'request_ms'";
 const RAISE_REQUEST_MS: &str = "UPDATE mark SET value = greatest(value, :millis) WHERE name = 'request_ms'";
 
 const WRITER: &str = "SELECT id FROM writer WHERE id = :id";
+const WRITERS: &str = "SELECT id FROM writer ORDER BY id";
 const DELETE_WRITER: &str = "DELETE FROM writer WHERE id = :id";
 const OTHER_WRITERS: &str = "SELECT id, seen_at FROM writer WHERE id <> :writer";
 const LAST_WRITER: &str = "SELECT id, seen_at FROM writer WHERE seen_at <= :latest ORDER BY seen_at DESC LIMIT 1";
@@ -227,12 +229,12 @@ impl Record {
         // The lost commits may have revoked any token, and carried out or cancelled any unfinished work.
         let token: Option<u64> = tx.connection.query_optional(query!(ANY_OF_KIND, kind = TOKEN_KIND)).await?;
         rewinds.tokens_suspended = token.is_some();
-        let (restored_work, amount) = hold::survey(&mut tx.connection, noticed_at).await?.unzip();
+        let (restored_work, amount) = survey::unfinished_work(&mut tx.connection, noticed_at).await?.unzip();
         rewinds.restored = amount;
         self.stored.restored_work = restored_work;
         self.stored.last_version = Some(self.version);
         tx.connection.buffer(query!(DELETE_WRITER, id = BACKUP_MARK));
-        hold::announce(&mut tx.connection, number).await?;
+        announce(&mut tx.connection, number).await?;
 
         // The incident is later reported to the operator, in a message that names this store.
         let identity: [u8; 16] = tx.connection.query_one(query!(IDENTITY)).await?;
@@ -245,7 +247,8 @@ impl Record {
     pub(super) async fn save(&self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         let key = ResourceKey::new(REWINDS_KIND, None, REWINDS_KIND);
         let op = ResourceOp::Set(serde_json::json!(self.stored).to_string());
-        resources::apply(tx, ResourceChange { key, op, expected: None, count_max: None, now: self.host_now }).await?;
+        resource_changes::apply(tx, ResourceChange { key, op, expected: None, count_max: None, now: self.host_now })
+            .await?;
         Ok(())
     }
 }
@@ -384,4 +387,16 @@ async fn count_runs(connection: &mut Connection<'_>, since: Timestamp) -> Result
 /// Returns the witness that a store has left in `file`.
 pub(super) fn saved_witness(file: &Path) -> Option<Witness> {
     std::fs::read(file).ok().and_then(|bytes| Witness::decode(&bytes))
+}
+
+/// Tells all hosts on a server that the rewind `number` has been recorded. One that has lost no commit keeps running,
+/// and would otherwise go on with the restored work until its next poll.
+async fn announce(connection: &mut Connection<'_>, number: u64) -> Result<(), SqlError> {
+    if connection.engine().is_server() {
+        let writers: Vec<i64> = connection.query_all(query!(WRITERS)).await?;
+        connection.buffer(
+            writers.into_iter().map(|writer| query!(ANNOUNCE, writer, slot = ANNOUNCEMENT_SLOT, latest = number)),
+        );
+    }
+    Ok(())
 }

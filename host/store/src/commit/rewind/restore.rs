@@ -14,9 +14,9 @@ use forebay_sql::{Class, Connection, SqlError, heartbeats, schema};
 
 use super::WITNESS_FILE;
 use super::record::{self, Record, Tail};
+use crate::commit::repair::in_transaction;
 use crate::delivery::shards::layout;
 use crate::operations::maintenance::database::Database;
-use crate::operations::maintenance::transaction::in_transaction;
 use crate::{DatabaseUrl, StoreError};
 
 /// What hosts do with new work after a restore. The restored work is held in either case.

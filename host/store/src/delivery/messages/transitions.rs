@@ -45,8 +45,7 @@ use forebay_sql::{ReadBatch, ReadHandle, ReadResults, SqlError, columns, query};
 
 use super::attempts::FailedAttempt;
 use crate::StoreTime;
-use crate::commit::clock_jumps::LatestJump;
-use crate::commit::transaction::{Transaction, TxClock};
+use crate::commit::transaction::{LatestJump, Transaction, TxClock};
 use crate::delivery::sharding::Partitions;
 use crate::delivery::shards::{ShardLease, ShardSet};
 

@@ -17,8 +17,9 @@ use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 use crate::commit::transaction::effects::{Ending, WindDown};
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
-use crate::queue::compat::ownership;
+use crate::flows::cancelled_chains::CancelMode;
 use crate::queue::lane::LaneIds;
+use crate::queue::mirrors;
 use crate::queue::promotion;
 
 const LOCK: &str = "
@@ -48,15 +49,6 @@ const END: &str = "
         sort_key = lane_ordinal, blockers = 0, route_lane_id = NULL, source_lane_id = NULL, lease_token = NULL,
         projection_active_key = NULL, finished_at = :now
     FROM {batch} WHERE ordinal = :ordinal AND state = :state";
-
-/// How to cancel a run that has started steps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CancelMode {
-    /// Its pending steps fail, and it runs again so that it can compensate.
-    Compensate,
-    /// It ends without running again.
-    Force,
-}
 
 impl CancelMode {
     pub(super) fn ending(self) -> Ending {
@@ -116,7 +108,7 @@ pub(super) async fn apply(
     // Cancelling a run would not stop a legacy worker from processing its Event. So the Event is first taken away from
     // such workers, which fails if one has it already. The verdicts grant every run that is not a mirror.
     let mirrors = runs.iter().filter(|run| run.is_mirror && !run.state.is_terminal());
-    let verdicts = ownership::take(tx, mirrors.map(|run| (run.ordinal, run.epoch)).collect(), now).await?;
+    let verdicts = mirrors::take(tx, mirrors.map(|run| (run.ordinal, run.epoch)).collect(), now).await?;
 
     let mut outcomes = HashMap::new();
     let mut requested = Vec::new();

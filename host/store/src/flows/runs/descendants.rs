@@ -21,9 +21,10 @@ use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, ReadBatch, SqlError, columns, query, row_struct};
 
-use super::cancel::{self, CancelMode};
+use super::cancel;
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::{Ending, WindDown};
+use crate::flows::cancelled_chains::CancelMode;
 use crate::flows::timers;
 use crate::queue::kinship::{Kinship, Relative};
 

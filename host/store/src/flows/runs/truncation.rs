@@ -28,11 +28,11 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
 use super::children::follow_chains;
-use super::signals::Rendezvous;
 use super::wind_down::TRY_LOCK_MESSAGE;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::flows::journal::{read_steps, truncate};
+use crate::flows::signals::Rendezvous;
 use crate::handles::Journals;
 
 /// Measures the tail, and finds its first write that may have taken effect. That includes a response to the run's

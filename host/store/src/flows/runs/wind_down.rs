@@ -36,11 +36,11 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{ReadBatch, SqlError, columns, from_row, query, row_struct};
 
-use super::signals::Rendezvous;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::{Ending, WindDown};
 use crate::flows::resume::{LockedRuns, StepKey};
+use crate::flows::signals::Rendezvous;
 use crate::handles::Runs;
 
 /// Number of runs that one transaction takes from the table.

@@ -17,8 +17,8 @@ use forebay_sql::sequences::Sequences;
 use forebay_sql::{Connection, Query, Row, SqlError, query};
 
 use super::replaced;
-use super::transaction::in_transaction;
 use crate::StoreError;
+use crate::commit::repair::in_transaction;
 use crate::commit::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction, usage};
 use crate::handles::HealthChecks;
 use crate::queue::duplicates::EXACT;

@@ -21,8 +21,8 @@ use forebay_platform::env::Env;
 use forebay_sql::sequences::Sequences;
 use forebay_sql::{Connection, Lock, SqlError, columns, database_now, from_row, query};
 
-use super::transaction::in_transaction;
 use crate::StoreError;
+use crate::commit::repair::in_transaction;
 use crate::commit::transaction::authority::Authority;
 use crate::commit::transaction::{Scope, Transaction};
 use crate::queue::create::{EventOrdering, NewRun, Origin, create_runs};

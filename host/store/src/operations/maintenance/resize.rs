@@ -20,8 +20,8 @@ use forebay_sql::sequences::Sequences;
 use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
 use super::database::Database;
-use super::transaction::in_transaction;
 use super::transfer;
+use crate::commit::repair::in_transaction;
 use crate::commit::transaction::Transaction;
 use crate::delivery::messages::sequencer::{self, Sequence};
 use crate::delivery::sharding::shard_of;

@@ -6,17 +6,17 @@
 //! found only by the statuses that need attention.
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use forebay_api::{RunStatus, SignalState};
 use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
+use forebay_core::model::generation::Offer;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
-
-use super::runs::following::RunFollower;
 
 /// Filter for [`Queries::list_events`](crate::handles::Queries::list_events).
 #[derive(Debug, Clone, Default)]
@@ -135,4 +135,24 @@ impl FromStr for AttemptFailure {
             _ => Err("must be no_response, 3xx, 4xx, 5xx or an HTTP status from 300 to 599"),
         }
     }
+}
+
+/// The runs that a token may follow.
+#[derive(Debug, Clone)]
+pub struct RunFollower {
+    /// What the generations of the packs offer to applications.
+    pub offers: Vec<Arc<Offer>>,
+    /// How far beyond that it sees.
+    pub reach: Reach,
+}
+
+/// A set of runs. Each includes the one before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// Those that an application could have started.
+    Offered,
+    /// The connect and disconnect flows too, and the descendants of both kinds for as long as their root is kept.
+    Families,
+    /// Any run that causes a notification too, even after it has recovered, because that may arrive late.
+    Notified,
 }

@@ -20,6 +20,7 @@ mod horizon;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_api::{HeldStep, ListedRun, RawJson, Run, RunStatus, SHOWN_HELD_STEPS_MAX, Wait, WaitReason, Waiting};
@@ -39,20 +40,25 @@ use forebay_core::model::url::split_origin;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
 
-use self::following::{RunFollower, followed};
+use self::following::followed;
 use self::horizon::Horizon;
 use super::events::{
     REPLAYED_KEY, all_events, events_with, failing_requests, first_id_at, references_with, status_key, status_source,
 };
-use super::filter::RunFilter;
+use super::filter::{RunFilter, RunFollower};
 use super::inspect::{LISTED_RESULT_BYTES_MAX, PAGE_ROWS_MAX, Page, PageRequest, failure, tags};
 use super::scan::{self, LOOKUP_ROWS_MAX, Listing, Range, Source, admits};
 use crate::StoreError;
 use crate::flows::summary;
 use crate::handles::Queries;
-use crate::operations::watchdog::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
 use crate::queue::owners::owner_key;
 use crate::queue::postponements::is_postponed;
+
+/// Time for which a request must have been failing before its run counts as stuck.
+pub const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// Number of timeouts of a write after which its run counts as stuck, however soon that is. `unfinished_writes`
+/// counts a write's attempts that have timed out or whose response was cut off.
+pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 2;
 
 /// Selects the run of the WorkItem `:id`. It is one statement, so that a run which continues meanwhile is never seen to have
 /// ended. The chain's first WorkItem is missing only while the run's data is being erased.

@@ -27,17 +27,13 @@ use forebay_sql::{Query, SqlError, columns, query, row_struct};
 use crate::commit::transaction::{Scope, Transaction};
 use crate::handles::Watchdog;
 use crate::operations::query::events::status_key;
+use crate::operations::query::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
 use crate::{CursorId, StoreError, StoreTime};
 
 /// Number of waiting runs that one call checks per generation and queue class.
 const WAITING_ROWS_MAX: usize = 32;
 /// Number of generations with nothing but waiting and blocked runs that one call checks. Each deploy can leave one.
 const DORMANT_SCOPES_MAX: usize = 1;
-/// Time for which a request must have been failing before its run counts as stuck.
-pub const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Number of timeouts of a write after which its run counts as stuck, however soon that is. `unfinished_writes`
-/// counts a write's attempts that have timed out or whose response was cut off.
-pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 2;
 /// Number of failing requests, and of failed runs, that are read to find the stuck runs.
 const FAILING_REQUESTS_MAX: usize = 1_000;
 /// Number of delays or leases that one call shortens per generation and queue class.

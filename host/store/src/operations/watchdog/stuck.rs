@@ -26,13 +26,13 @@ use forebay_sql::{Engine, ReadBatch, SqlError, columns, query, row_struct};
 use strum::IntoStaticStr;
 
 use super::messages::{OPEN, OPEN_MYSQL};
-use super::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::LAST_STEPS;
 use crate::commit::transaction::notifications::message_id;
 use crate::delivery::messages::notifications::{STATES, Subject};
 use crate::flows::resume::OUTSTANDING;
 use crate::handles::Watchdog;
+use crate::operations::query::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
 use crate::{ShardId, StoreError};
 
 /// Number of messages that one call reads, which also bounds the runs that its transaction locks.

@@ -17,12 +17,12 @@ use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
 use forebay_sql::{Row, SqlError, corrupt, query};
 
-use super::ownership::{self, Finished, SET_MIRROR};
 use crate::StoreError;
 use crate::commit::transaction::{Scope, Transaction};
 use crate::handles::Cutovers;
 use crate::queue::create::{EventOrdering, NewRun, Origin, create_runs};
 use crate::queue::lane::Lanes;
+use crate::queue::mirrors::{self, Finished, SET_MIRROR};
 use crate::queue::ordinal::{WORK_TYPE, item_ordinal};
 
 /// Maximum number of Events per transaction.
@@ -122,7 +122,7 @@ pub(super) async fn create(
     }
     tx.connection.buffer(unfinished.into_iter().map(|ordinal| query!(SET_MIRROR, ordinal, mirror = "open")));
     create_runs(tx, Lanes::default(), items).await?;
-    ownership::converge(tx, finished, env.now()).await
+    mirrors::converge(tx, finished, env.now()).await
 }
 
 /// Returns `None` if another host has created the mirror.

@@ -8,7 +8,7 @@ use forebay_core::model::time::Timestamp;
 
 use super::entry::{Change, Entry, StepEnd};
 use super::{MessageSet, OwnerRequest};
-use crate::commit::clock_jumps::LatestJump;
+use crate::commit::transaction::LatestJump;
 use crate::delivery::messages::attempts::FailedAttempt;
 use crate::delivery::messages::{Admission, AdmissionRequest, OutcomeRecord};
 use crate::delivery::sharding::Partitions;

@@ -3,12 +3,10 @@
 //! [`followed`] is the only place that does so, for single runs, for lists and for what a response withholds.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 
 use forebay_api::RunStatus;
 use forebay_core::model::event::CONNECTION_KEY_PREFIX;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::generation::Offer;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::names::RouteName;
@@ -19,6 +17,7 @@ use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 use super::{RUN, RunStart};
 use crate::StoreError;
 use crate::handles::Queries;
+use crate::operations::query::filter::{Reach, RunFollower};
 
 /// Selects the first WorkItem of the chain of `:id`.
 const FIRST: &str = "
@@ -33,26 +32,6 @@ const LATER: &str = "
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     {join} work_item {index:work_item_chain} ON work_item.chain_id = coalesce(own.chain_id, own.id)
         AND work_item.is_continued = 0";
-
-/// The runs that a token may follow.
-#[derive(Debug, Clone)]
-pub struct RunFollower {
-    /// What the generations of the packs offer to applications.
-    pub offers: Vec<Arc<Offer>>,
-    /// How far beyond that it sees.
-    pub reach: Reach,
-}
-
-/// A set of runs. Each includes the one before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
-    /// Those that an application could have started.
-    Offered,
-    /// The connect and disconnect flows too, and the descendants of both kinds for as long as their root is kept.
-    Families,
-    /// Any run that causes a notification too, even after it has recovered, because that may arrive late.
-    Notified,
-}
 
 impl RunFollower {
     /// Returns the flows with which the runs that it follows can begin, or `None` if they can begin in any way.

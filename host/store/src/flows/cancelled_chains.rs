@@ -15,10 +15,18 @@ use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::lineage::Ancestry;
 use forebay_sql::{Connection, Lock, SqlError, columns, query, row_struct};
 
-use super::cancel::CancelMode;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Runs;
+
+/// How to cancel a run that has started steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CancelMode {
+    /// Its pending steps fail, and it runs again so that it can compensate.
+    Compensate,
+    /// It ends without running again.
+    Force,
+}
 
 /// The values of `work_item.chain_cancellation`. A forced cancellation covers more, so it has the greater value and is
 /// never replaced by an ordinary one.

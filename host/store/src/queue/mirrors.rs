@@ -1,8 +1,8 @@
 //! Decides whether the pack or a legacy worker runs an Event that both can claim.
 //!
-//! Every transaction that claims or ends a mirror first locks its Event here, and gets a [`Verdict`] from
-//! [`LegacyExecution::arbitrate`]. It then *transfers* the Event to the pack, which fences legacy workers off it, or
-//! waits for the worker, or *converges*: ends the mirror with the outcome that the worker has recorded.
+//! Every transaction that claims or ends a [mirror](super::compat) first locks its Event here, and gets a [`Verdict`]
+//! from [`LegacyExecution::arbitrate`]. It then *transfers* the Event to the pack, which fences legacy workers off it,
+//! or waits for the worker, or *converges*: ends the mirror with the outcome that the worker has recorded.
 //!
 //! The fence is the status `skipped`, which legacy workers treat as final. A WorkItem's *epoch* counts its claims, so 0
 //! means that the pack has never run it. The Event's column `mirror` is `open` until it is transferred or has
