@@ -21,7 +21,7 @@ use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::record::{CALL_RECORDS_MAX, Reach, RecordCall, RecordRange, RecordWrite, VALUE_BYTES_MAX};
 use forebay_core::model::run_feed::STREAM_HEADER;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
-use forebay_core::model::source_rules::SourceRules;
+use forebay_core::model::source_rules::{InvalidRules, SourceRules};
 use forebay_core::model::step::{
     ChildRun, Operation, ROUTE_SECRET_PLACEHOLDER, Registration, Relation, RequestOptions, Retries, StepRequest,
     StepResponse, TIMEOUT_MAX,
@@ -401,17 +401,26 @@ fn validate_child(child: steps::Child, relation: Relation, manifest: &Manifest) 
     }
     let input = validate_json(input, format_args!("the input for `{flow}`"), manifest)?;
     let rules = rules.map_or(Ok(SourceRules::NONE), |json| validate_rules(json, source_key.as_deref(), relation));
-    let rules = rules.map_err(|problem| bad_output(format!("cannot start `{flow}`: {problem:.200}")))?;
+    let rules = rules.map_err(|problem| bad_output(format!("cannot start `{flow}`: {:.200}", problem.to_string())))?;
     Ok(Operation::Child(ChildRun { flow, input, source_key, connection: None, relation, rules }))
 }
 
-fn validate_rules(json: &str, source_key: Option<&str>, relation: Relation) -> Result<SourceRules, String> {
-    let rules: SourceRules = serde_json::from_str(json).map_err(|error| format!("its options are invalid: {error}"))?;
+/// Why the options of a child run are refused. The text follows "cannot start `flow`: ".
+#[derive(Debug, thiserror::Error)]
+enum RulesError {
+    #[error("its options are invalid: {0}")]
+    Malformed(#[from] serde_json::Error),
+    #[error("with `{key}`, it may have no result of its own: start it without waiting")]
+    Awaited { key: &'static str },
+    #[error(transparent)]
+    Invalid(#[from] InvalidRules),
+}
+
+fn validate_rules(json: &str, source_key: Option<&str>, relation: Relation) -> Result<SourceRules, RulesError> {
+    let rules: SourceRules = serde_json::from_str(json)?;
     match rules.key() {
-        Some(key) if relation != Relation::Detached => {
-            Err(format!("with `{key}`, it may have no result of its own: start it without waiting"))
-        }
-        _ => rules.check(source_key).map_err(|error| error.to_string()),
+        Some(key) if relation != Relation::Detached => Err(RulesError::Awaited { key }),
+        _ => Ok(rules.check(source_key)?),
     }
 }
 

@@ -20,7 +20,10 @@ impl HostedRun {
 impl MemoryHost {
     /// Gives a new run its rules, and applies them to the earlier runs of its source.
     pub(super) fn arrive(&mut self, new: RunIndex, rules: SourceRules) {
-        let Some(lane) = self.runs[new].lanes.first().filter(|_| rules != SourceRules::NONE).cloned() else { return };
+        if rules == SourceRules::NONE {
+            return;
+        }
+        let Some(lane) = self.runs[new].lanes.first().cloned() else { return };
         self.runs[new].rules = rules;
         let runs = self.lanes[&lane].iter().copied().filter(|run| self.runs[*run].rerun.input.timer.is_none());
         let runs = Vec::from_iter(runs);

@@ -66,8 +66,11 @@ impl Credentials {
     ) -> Result<(), Refusal> {
         let (app, _) = self.app(id.name.as_str()).map_err(|error| Refusal::FlowFailed(error.to_string()))?;
         let names_accounts = app.keys().names_accounts;
-        let account =
-            if names_accounts { None } else { agreed(results, "account").map_err(Refusal::InvalidAccount)? };
+        let account = if names_accounts {
+            None
+        } else {
+            agreed(results, "account").map_err(|problem| Refusal::InvalidAccount(problem.to_string()))?
+        };
         if previous.flows_name_account
             && let Some(account) = &account
         {
@@ -87,7 +90,7 @@ impl Credentials {
             let token = &mut document.session.refresh_token;
             *token = token.take().or_else(|| previous.session.refresh_token.clone());
         }
-        let api_url = agreed(results, "api_url").map_err(Refusal::InvalidApiUrl)?;
+        let api_url = agreed(results, "api_url").map_err(|problem| Refusal::InvalidApiUrl(problem.to_string()))?;
         self.reveal(&id.key(), app.keys(), document, Revealed { account, api_url, label: None })
     }
 
@@ -112,22 +115,29 @@ impl Credentials {
     }
 }
 
+/// Why the flows' results name no single value. The text follows "the account" or "the API URL".
+#[derive(Debug, thiserror::Error)]
+enum ResultError {
+    #[error("that a flow returns must be a string or an integer")]
+    WrongType,
+    #[error("differs between the flows of two packs")]
+    Differs,
+}
+
 /// Returns the value of `key` on which the flows' results agree, if any has one. Providers often use integers as IDs.
-///
-/// The error is the text of a [`Refusal`], which is stored, and follows "the account" or "the API URL".
-fn agreed(results: &[Value], key: &str) -> Result<Option<String>, String> {
+fn agreed(results: &[Value], key: &str) -> Result<Option<String>, ResultError> {
     let mut values = BTreeSet::new();
     for value in results.iter().filter_map(|result| result.get(key)) {
         let text = match value {
             Value::Null => continue,
             Value::String(text) => text.clone(),
             Value::Number(number) if !number.is_f64() => number.to_string(),
-            _ => return Err("that a flow returns must be a string or an integer".to_owned()),
+            _ => return Err(ResultError::WrongType),
         };
         values.insert(text);
     }
     if values.len() > 1 {
-        return Err("differs between the flows of two packs".to_owned());
+        return Err(ResultError::Differs);
     }
     Ok(values.pop_first())
 }
