@@ -2,6 +2,7 @@
 //!
 //! The checks scan the working tree as text and assume that the source is formatted with rustfmt.
 
+mod cycles;
 mod dependencies;
 mod documents;
 mod early_returns;
