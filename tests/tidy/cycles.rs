@@ -87,9 +87,7 @@ fn reaches(graph: &Graph, start: &str, goal: &str) -> bool {
 
 #[test]
 fn sibling_modules_form_no_cycle() {
-    let mut graph = dependencies(&production_files("host/"));
-    // A known cycle, which ends once `Feeds` has a module of its own.
-    graph.entry("admin::deps".to_owned()).or_default().remove("admin::feed");
+    let graph = dependencies(&production_files("host/"));
     assert!(graph.len() > 100, "only {} modules have dependencies", graph.len());
     let mut edges = cyclic(&graph);
     edges.retain(|(from, to)| !(STORE_GROUPS.contains(from) && STORE_GROUPS.contains(to)));

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::feed::Feeds;
+use crate::feed_limits::Feeds;
 use crate::intake_routes::IntakeRoutes;
 
 /// Dependencies shared by all handlers.

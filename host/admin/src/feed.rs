@@ -18,11 +18,9 @@ use bytes::Bytes;
 use forebay_api::{self as api, RunStatus, WaitReason};
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{FeedName, TenantName};
-use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::names::FeedName;
 use forebay_platform::env;
-use forebay_platform::quota::{Permit, Quota};
-use forebay_platform::semaphore::{FairPermit, FairSemaphore};
+use forebay_platform::quota::Permit;
 use forebay_store::{
     FeedChanges, FeedItem, FeedOwner, FollowError, READERS_PER_RUN_MAX, RunFeedCursor, RunFeedPage, RunFeedReader,
 };
@@ -30,7 +28,6 @@ use forebay_tenants::callback_mask;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use http::{HeaderMap, StatusCode, header};
-use metrics::Gauge;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
@@ -38,55 +35,17 @@ use crate::access::{denied, reauthenticate};
 use crate::deps::{AdminDeps, Stage};
 use crate::error::ApiError;
 use crate::error_codes as codes;
+use crate::feed_limits::Feeds;
 use crate::scope::Caller;
 
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 /// The cursor of the last event of a feed.
 const END_CURSOR: &str = "end";
 
-/// Number of feeds that read from the store at once.
-const READ_SLOTS: usize = 4;
 /// Longest silence, after which a comment keeps proxies from closing the connection.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 /// A request can be postponed or held without a change of its run's row, so the run is read again after this silence.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
-
-/// The settings and limits that all readers of feeds share.
-pub struct Feeds {
-    allowed_origins: Vec<String>,
-    /// The readers that have the token of a run.
-    browsers: Arc<Quota>,
-    read_slots: Arc<FairSemaphore>,
-}
-
-impl Feeds {
-    /// Lets browsers have seven eighths of intake's `connections_max`. At its limit, the listener closes their
-    /// connections like any others, so they never lock out a webhook.
-    pub fn new(allowed_origins: Vec<String>, connections_max: usize, tenants: TenantDirectory) -> Self {
-        Self {
-            allowed_origins,
-            browsers: Quota::weighted(connections_max * 7 / 8, tenants, Gauge::noop()),
-            read_slots: FairSemaphore::strict(READ_SLOTS),
-        }
-    }
-
-    pub(crate) fn allows_origin(&self, origin: &[u8]) -> bool {
-        self.allowed_origins.iter().any(|allowed| allowed.as_bytes() == origin)
-    }
-
-    pub(crate) fn admit_browser(&self, tenant: &TenantName) -> Result<Permit, ApiError> {
-        self.browsers.acquire(Some(tenant), 1).map_err(|_| denied(too_many_readers()))
-    }
-
-    /// Waits for a slot in which to read from the store.
-    pub(crate) async fn read_slot(&self, tenant: Option<&TenantName>) -> FairPermit {
-        self.read_slots.acquire(tenant, 1).await
-    }
-}
-
-pub(crate) fn too_many_readers() -> ApiError {
-    ApiError::new(codes::BUSY, "too many feeds are open: close some, or retry in a second")
-}
 
 pub(crate) fn token_expired() -> ApiError {
     ApiError::new(codes::TOKEN_EXPIRED, "the token has expired: get a new one, and go on from the last cursor")

@@ -27,7 +27,8 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply, check_query};
-use crate::feed::{FeedRequest, ShowRun, token_expired, too_many_readers};
+use crate::feed::{FeedRequest, ShowRun, token_expired};
+use crate::feed_limits::too_many_readers;
 use crate::operation::{Content, JsonContent, Operation, get, post};
 use crate::run_access;
 use crate::scope::{Caller, Role, Scope};
@@ -172,7 +173,7 @@ async fn follow_with_token(
         tenant: grant.is_limited.then(|| owner.tenant.clone()),
     };
     let request = FeedRequest {
-        _permit: feeds.admit_browser(&owner.tenant)?,
+        _permit: feeds.admit_browser(&owner.tenant).map_err(denied)?,
         credentials: HeaderMap::new(),
         sees_payloads: grant.sees_payloads,
         stream: position.stream.clone(),
