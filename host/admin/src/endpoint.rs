@@ -198,13 +198,11 @@ impl Endpoint {
 
     /// Buffers the body if the operation takes JSON.
     async fn receive(&self, body: Body) -> Result<ReceivedBody, ApiError> {
-        let Some(content @ Content::Json { .. }) = &self.operation.body else {
-            return Ok(ReceivedBody::unbuffered(body));
-        };
+        let Some(Content::Json { .. }) = self.operation.body else { return Ok(ReceivedBody::unbuffered(body)) };
         let late =
             |_| ApiError::Invalid(format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()));
         let json = timeout(BODY_TIMEOUT, read_json(body, self.operation.body_bytes_max)).await.map_err(late)??;
-        let json = if json.is_empty() && content.is_optional() { Bytes::from_static(b"{}") } else { json };
+        let json = if json.is_empty() && self.operation.has_optional_body() { Bytes::from_static(b"{}") } else { json };
         Ok(ReceivedBody { body: json.clone().into(), json })
     }
 

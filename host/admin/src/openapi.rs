@@ -117,7 +117,7 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
     }
     if let Some(body) = &operation.body {
         let content = schemas.content(&format!("{}Request", pascal_case(operation.id)), body);
-        spec["requestBody"] = json!({"required": !body.is_optional(), "content": content});
+        spec["requestBody"] = json!({"required": !operation.has_optional_body(), "content": content});
     }
     spec["responses"] = responses(operation, schemas, error);
     spec

@@ -142,8 +142,7 @@ impl Content {
         matches!(self, Self::Json { schema, components } if declares(&json!([schema, components]), name))
     }
 
-    /// Returns `true` for a JSON object without required fields. A request may leave out such a body, which means `{}`.
-    pub(crate) fn is_optional(&self) -> bool {
+    fn is_object_without_required_fields(&self) -> bool {
         let Self::Json { schema, components } = self else { return false };
         let named = components.iter().find(|(name, _)| schema["$ref"] == format!("#/components/schemas/{name}"));
         let schema = named.map_or_else(|| schema.clone(), |(_, schema)| json!(schema));
@@ -439,5 +438,11 @@ impl Operation {
 
     pub(crate) fn has_query_parameter(&self, name: &str) -> bool {
         self.parameters.iter().any(|known| known.name == name && known.parameter_in == ParameterIn::Query)
+    }
+
+    /// Returns `true` if a request may leave out its body, which then means `{}`. A `PUT` or a `PATCH` without one is a
+    /// mistake, and could reset what is stored.
+    pub(crate) fn has_optional_body(&self) -> bool {
+        self.method == Method::POST && self.body.as_ref().is_some_and(Content::is_object_without_required_fields)
     }
 }

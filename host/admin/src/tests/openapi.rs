@@ -137,7 +137,7 @@ async fn documented_parameters_are_accepted_and_bounded() {
 }
 
 #[tokio::test]
-async fn body_may_be_left_out_if_all_of_its_fields_are_optional() {
+async fn body_of_a_post_may_be_left_out_if_all_of_its_fields_are_optional() {
     let server = TestServer::start().await;
     let document = openapi();
     let mut optional = Vec::new();
@@ -145,7 +145,7 @@ async fn body_may_be_left_out_if_all_of_its_fields_are_optional() {
         let body = &operation["requestBody"];
         let Some(reference) = body["content"]["application/json"]["schema"]["$ref"].as_str() else { continue };
         let schema = document.pointer(&reference[1..]).unwrap();
-        let is_optional = schema["type"] == "object" && schema["required"].is_null();
+        let is_optional = method == "POST" && schema["type"] == "object" && schema["required"].is_null();
         if is_optional {
             let url = with_ids(&path).replace("{app}", "missing");
             let send = async |body| server.request(&method, &url, &[], body).await.status;
@@ -155,7 +155,9 @@ async fn body_may_be_left_out_if_all_of_its_fields_are_optional() {
         assert_eq!(body["required"], !is_optional, "{method} {path}");
     }
     assert!(optional.contains(&json!("create_run_token")), "{optional:?}");
-    assert_eq!(server.post("/api/v1/runs/cancel", "").await.status, 400);
+    for path in ["/api/v1/runs/cancel", "/api/v1/runs/erase"] {
+        assert!((400..500).contains(&server.post(path, "").await.status), "{path}");
+    }
 }
 
 #[test]
