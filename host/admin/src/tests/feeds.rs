@@ -9,7 +9,7 @@ use forebay_store::testing::Fixture;
 use super::CONNECTIONS_MAX;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::feed::Feeds;
+use crate::feed_limits::Feeds;
 use crate::scope::Caller;
 use crate::waits::Waits;
 

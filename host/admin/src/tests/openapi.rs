@@ -156,7 +156,7 @@ async fn body_of_a_post_may_be_left_out_if_all_of_its_fields_are_optional() {
     }
     assert!(optional.contains(&json!("create_run_token")), "{optional:?}");
     for path in ["/api/v1/runs/cancel", "/api/v1/runs/erase"] {
-        assert!((400..500).contains(&server.post(path, "").await.status), "{path}");
+        assert!(server.post(path, "").await.status.is_client_error(), "{path}");
     }
 }
 
