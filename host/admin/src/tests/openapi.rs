@@ -150,6 +150,7 @@ async fn body_of_a_post_may_be_left_out_if_all_of_its_fields_are_optional() {
             let url = with_ids(&path).replace("{app}", "missing");
             let send = async |body| server.request(&method, &url, &[], body).await.status;
             assert_eq!(send("").await, send("{}").await, "{method} {path}");
+            assert_eq!(send(" \r\n").await, send("{}").await, "{method} {path}");
             optional.push(operation["operationId"].clone());
         }
         assert_eq!(body["required"], !is_optional, "{method} {path}");
@@ -157,6 +158,22 @@ async fn body_of_a_post_may_be_left_out_if_all_of_its_fields_are_optional() {
     assert!(optional.contains(&json!("create_run_token")), "{optional:?}");
     for path in ["/api/v1/runs/cancel", "/api/v1/runs/erase"] {
         assert!(server.post(path, "").await.status.is_client_error(), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn missing_body_is_named_as_the_cause() {
+    let server = TestServer::start().await;
+    for body in ["", " \r\n", "\u{feff}"] {
+        let response = format_response(&server.post("/api/v1/messages/cancel", body).await);
+        assert!(response.starts_with("400 ") && response.contains("the request body is empty"), "{response}");
+        for (method, path, operation) in documented_operations() {
+            if operation["requestBody"]["content"]["application/json"].is_object() {
+                let url = with_ids(&path).replace("{app}", "missing");
+                let response = format_response(&server.request(&method, &url, &[], body).await);
+                assert!(!response.contains("EOF"), "{method} {path}: {response}");
+            }
+        }
     }
 }
 
