@@ -202,7 +202,8 @@ impl Endpoint {
         let late =
             |_| ApiError::Invalid(format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()));
         let json = timeout(BODY_TIMEOUT, read_json(body, self.operation.body_bytes_max)).await.map_err(late)??;
-        let json = if json.is_empty() && self.operation.has_optional_body() { Bytes::from_static(b"{}") } else { json };
+        let is_blank = json.trim_ascii().is_empty();
+        let json = if is_blank && self.operation.has_optional_body() { Bytes::from_static(b"{}") } else { json };
         Ok(ReceivedBody { body: json.clone().into(), json })
     }
 

@@ -95,6 +95,14 @@ impl ApiError {
         Self::Invalid(reason.to_string())
     }
 
+    /// Returns the error for the request body `json`, which a parser has refused with `error`.
+    pub(crate) fn malformed_body(json: &[u8], error: impl std::fmt::Display) -> Self {
+        if json.trim_ascii().is_empty() {
+            return Self::invalid("the request body is empty: send a JSON object");
+        }
+        Self::Invalid(format!("malformed request body: {error}"))
+    }
+
     /// Returns the error code, which determines the HTTP status.
     pub(crate) fn code(&self) -> Code {
         match self {

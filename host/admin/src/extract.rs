@@ -313,7 +313,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
             let mut value: Value = serde_json::from_slice(&body)?;
             if convert_whole_floats(&mut value) { serde_json::from_value(value) } else { Err(error) }
         });
-        parsed.map(Self).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))
+        parsed.map(Self).map_err(|error| ApiError::malformed_body(&body, error))
     }
 }
 

@@ -417,8 +417,8 @@ impl Operation {
             let is_set = if self.has_query_parameter(option.name) {
                 form_urlencoded::parse(query.as_bytes()).any(|(name, value)| name == option.name && value != "false")
             } else {
-                let body: Value = serde_json::from_slice(json)
-                    .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+                let body: Value =
+                    serde_json::from_slice(json).map_err(|error| ApiError::malformed_body(json, error))?;
                 !matches!(body[option.name], Value::Null | Value::Bool(false))
             };
             if is_set {

@@ -153,8 +153,7 @@ pub(crate) fn unlisted_option(operation: &str, query: &str, json: &[u8]) -> Resu
     if json.is_empty() || DESTINATION_OPERATIONS.contains(&operation) {
         return Ok(None);
     }
-    let body: Value =
-        serde_json::from_slice(json).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+    let body: Value = serde_json::from_slice(json).map_err(|error| ApiError::malformed_body(json, error))?;
     for (name, value) in body.as_object().into_iter().flatten() {
         let is_unused =
             matches!(value, Value::Null | Value::Bool(false)) || value.as_array().is_some_and(Vec::is_empty);

@@ -355,8 +355,7 @@ struct Sender {
 impl Sender {
     /// Also returns the `connection` of each item.
     fn parse(self, json: Vec<u8>) -> Result<(SendRequest, Vec<Option<String>>), ApiError> {
-        let messages = api::SendBody::parse(&json)
-            .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+        let messages = api::SendBody::parse(&json).map_err(|error| ApiError::malformed_body(&json, error))?;
         drop(json);
         let selectors = messages.iter().map(|message| message.connection.clone()).collect();
         let mut items = Vec::with_capacity(messages.len());

@@ -406,7 +406,7 @@ impl Parser {
 
 fn parse_object<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
     reject_array(json)?;
-    serde_json::from_slice(json).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))
+    serde_json::from_slice(json).map_err(|error| ApiError::malformed_body(json, error))
 }
 
 fn json_bytes(value: Option<Box<RawValue>>) -> Bytes {

@@ -89,7 +89,7 @@ async fn invalid_requests_return_descriptive_errors() {
         400 {"error":{"code":"invalid","message":"parameter `after`: `msg_00000000000000000000000000000000` is not an event id: expected `evt_` and 32 hex digits"}}
         400 {"error":{"code":"invalid","message":"unknown parameter `colour`"}}
         400 {"error":{"code":"invalid","message":"duplicate parameter `limit`"}}
-        400 {"error":{"code":"invalid","message":"malformed request body: EOF while parsing a value at line 1 column 0"}}
+        400 {"error":{"code":"invalid","message":"the request body is empty: send a JSON object"}}
         422 {"error":{"code":"unprocessable","message":"specify exactly one of `due_at` and `delay_ms`"}}
         400 {"error":{"code":"invalid","message":"malformed request body: must be an RFC 3339 time, like 2030-01-31T08:00:00Z at line 1 column 21"}}
         422 {"error":{"code":"unprocessable","message":"the time must not be before 1970"}}
