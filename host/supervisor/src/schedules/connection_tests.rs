@@ -208,6 +208,24 @@ async fn time_zone_is_removed_with_the_last_cron_expression() {
 }
 
 #[tokio::test]
+async fn time_zone_of_a_connection_is_removed_with_the_cron_expression_of_its_tenant() {
+    let host = Host::start().await;
+    let cadences = || ["crm.1", "crm.2", "crm.3"].map(|id| host.describe(Some(id)).cadence).join(", ");
+    for removal in [json!({"cron": ""}), json!({"every_seconds": 7_200})] {
+        host.patch(None, json!({"cron": "@daily"}), Author::Tenant).await.unwrap();
+        host.patch(Some("crm.1"), json!({"time_zone": "CET"}), Author::Tenant).await.unwrap();
+        host.patch(Some("crm.2"), json!({"cron": "@weekly", "time_zone": "CET"}), Author::Tenant).await.unwrap();
+        host.patch(Some("crm.3"), json!({"time_zone": "CET"}), OPERATOR).await.unwrap();
+        host.patch(None, removal.clone(), Author::Tenant).await.unwrap();
+        assert_eq!(host.describe(Some("crm.1")).time_zone, None, "{removal}");
+
+        // The second connection has its own cron expression, and an operator has set the third one's time zone.
+        host.patch(None, json!({"cron": "@daily", "time_zone": "EET"}), Author::Tenant).await.unwrap();
+        assert_eq!(cadences(), "@daily in EET, @weekly in CET, @daily in CET", "{removal}");
+    }
+}
+
+#[tokio::test]
 async fn timing_comes_from_the_connection_or_else_its_tenant() {
     let host = Host::start().await;
     let cadences = || [None, Some("crm.2")].map(|id| host.describe(id).cadence).join(", ");
