@@ -76,6 +76,14 @@ impl ScheduleOverride {
         Self { is_paused, every_seconds, cron, time_zone, changed_at, is_paused_by_operator, is_timing_fixed }
     }
 
+    /// Returns `true` if a connection has a time zone that no cron expression uses, and that no operator has set.
+    fn has_unused_time_zone(&self, tenant: Self, declared: &Cadence) -> bool {
+        self.time_zone.is_some()
+            && self.cron.is_none()
+            && !self.is_timing_fixed
+            && matches!(self.clone().within(tenant).cadence(declared), Cadence::Every(_))
+    }
+
     fn apply(&mut self, update: &ScheduleUpdate, author: Author, now: Timestamp) -> Result<(), TenantError> {
         let is_operator = author != Author::Tenant;
 
@@ -169,6 +177,60 @@ impl ResourceCache {
     /// [`TenantError::Forbidden`] if a tenant would undo what an operator has set, or patches overrides that cannot
     /// be parsed, and [`TenantError::Invalid`] for a time zone without a cron expression. Also fails if the store does.
     pub async fn patch_schedule(
+        &self,
+        id: &ScheduleId,
+        connection: Option<&ConnectionId>,
+        update: &ScheduleUpdate,
+        manifest: &Manifest,
+        author: Author,
+    ) -> Result<(), TenantError> {
+        if connection.is_some() || !update.changes_timing() {
+            return self.patch_override(id, connection, update, manifest, author).await;
+        }
+        // The connections' documents are separate commits. The first pass removes what an interrupted change has left,
+        // before a new cron expression can use it.
+        self.remove_unused_time_zones(id, manifest).await?;
+        self.patch_override(id, None, update, manifest, author).await?;
+        self.remove_unused_time_zones(id, manifest).await
+    }
+
+    /// Removes the time zones that connections have set for a cron expression that their tenant no longer has.
+    async fn remove_unused_time_zones(&self, id: &ScheduleId, manifest: &Manifest) -> Result<(), TenantError> {
+        let Some(declared) = manifest.schedule(&id.name) else { return Ok(()) };
+        for listed in self.list_in(SCHEDULES_KIND, &id.tenant) {
+            let Ok(connection) = listed.resource.key.name.parse::<ConnectionId>() else { continue };
+            let (key, prefix) = locate(id, Some(&connection));
+            let name = format!("{prefix}{}", id.name);
+            // Most documents need no change, which the cache shows without a query.
+            if self.without_unused_time_zone(&listed, &name, id, &declared.cadence).is_some() {
+                self.update(&key, |entry| {
+                    Ok(entry.and_then(|entry| self.without_unused_time_zone(entry, &name, id, &declared.cadence)))
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the change to a connection's document, if its override `name` has an unused time zone.
+    fn without_unused_time_zone(
+        &self,
+        entry: &Entry,
+        name: &str,
+        id: &ScheduleId,
+        declared: &Cadence,
+    ) -> Option<ResourceOp> {
+        let mut overrides = entry.parse::<Overrides>().ok()?;
+        let own = overrides.get_mut(name)?;
+        if !own.has_unused_time_zone(self.schedule_override(id, None), declared) {
+            return None;
+        }
+        own.time_zone = None;
+        Some(ResourceOp::Set(serde_json::json!(overrides).to_string()))
+    }
+
+    /// Applies `update` to the document of the tenant, or to that of `connection`.
+    async fn patch_override(
         &self,
         id: &ScheduleId,
         connection: Option<&ConnectionId>,
