@@ -289,6 +289,23 @@ async fn a_feed_follows_retries_successors_and_replays_without_repeating() -> an
     expect_all(&mut follow_everywhere(&host, &run).await?, expected).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn early_and_late_readers_of_a_stream_wait_for_the_replay_of_a_failed_run() -> anyhow::Result<()> {
+    let (host, _) = start_with_model().await?;
+    let admin = host.env.harness.admin().address;
+    let run = host.begin(json!([wait("go"), {"reject_unless": "fixed"}, streamed("api", "/text")])).await?;
+    host.waiting(&run, "wait").await?;
+    let only_answer = format!("{}?stream=answer", path(&run));
+    let mut feeds = vec![Feed::open(admin, &only_answer, &[]).await?];
+    host.signal("go", 1).await?;
+    host.ended(&run, "failed").await?;
+    feeds.push(Feed::open(admin, &only_answer, &[]).await?);
+    expect_all(&mut feeds, "[failed]").await?;
+    host.deploy_value("fixed").await?;
+    host.api("runs/replay", json!({"ids": [run]})).await?;
+    expect_all(&mut feeds, "text[end 1/1 true][succeeded]").await
+}
+
 async fn count_stored_chunks(host: &Host) -> anyhow::Result<i64> {
     let database = host.env.harness.deployment.host.data.join("forebay.sqlite");
     let mut connection = SqliteConnectOptions::new().filename(database).connect().await?;
