@@ -85,7 +85,7 @@ impl FeedRequest {
             self.deps.store.run_feeds().follow(self.owner.run, cursor.unwrap_or_default(), self.stream.clone());
         let reader = reader.await.map_err(refusal)?;
         let run = self.read_run().await?;
-        if run.status.is_terminal() {
+        if ends_feed(&run) {
             self.check_stream().await?;
         }
         drop(slot);
