@@ -76,7 +76,9 @@ pub enum WebhookSecretSource {
 #[serde(default, deny_unknown_fields)]
 pub struct LinkRequest {
     /// Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds
-    /// `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own.
+    /// `status`, `error`, `tenant` and `app`. For a connection it also adds `connection` (the name) and, on success,
+    /// `connection_id`, each unless the query already has it. Without a `return_url`, the host shows the result on a
+    /// page of its own.
     pub return_url: Option<String>,
     /// The link only works from a page at this origin, such as `https://app.example.com`, so that a customer cannot
     /// pass it to a victim. Defaults to the origin of `return_url`, and is required without one. With `*`, it works

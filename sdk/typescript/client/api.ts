@@ -252,7 +252,7 @@ export interface components {
             create_tenant?: boolean;
             /** The link only works from a page at this origin, such as `https://app.example.com`, so that a customer cannot pass it to a victim. Defaults to the origin of `return_url`, and is required without one. With `*`, it works from anywhere. */
             origin?: string | null;
-            /** Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own. */
+            /** Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds `status`, `error`, `tenant` and `app`. For a connection it also adds `connection` (the name) and, on success, `connection_id`, each unless the query already has it. Without a `return_url`, the host shows the result on a page of its own. */
             return_url?: string | null;
             /** Whether the grant is for the account that the connection has or last had, which renews it, or for a new one. It counts only if the host cannot compare the two, as for an app without `account`. */
             same_account?: boolean | null;
