@@ -402,6 +402,7 @@ test("the pages before one that fails are saved, and one that asks for a retry g
  * for ten seconds. The statement of a webhook that `fails` has no effect.
  */
 function createTableHost() {
+  const saved = [];
   const items = sync({
     name: "item",
     async page(ctx, index = 0) {
@@ -417,6 +418,7 @@ function createTableHost() {
   });
   function change(ctx, writes) {
     if (ctx.event.json().fails) throw Failure.reject("the statement has failed");
+    saved.push(...writes.map(({ value }) => value));
     return ctx.records.write(writes);
   }
   const host = new TestHost({
@@ -440,7 +442,7 @@ function createTableHost() {
     return Object.fromEntries(rows.map(([key, name]) => [key.slice("table/".length), name]));
   }
   const round = async (...pages) => (await begin({ pages }), settle());
-  return { host, begin, settle, round };
+  return { host, begin, settle, round, saved };
 }
 
 const copy = (id, version, name = `v${version}`) => ({ id, version, name });
@@ -451,8 +453,11 @@ const AFTER_ROUND_MS = 600_000;
 test("a stale duplicate never replaces the higher version", async () => {
   const pages = [[copy("a", 2)], [copy("a", 1)]];
   for (const listing of [pages, pages.toReversed(), [...pages, pages[1]]]) {
-    const { round } = createTableHost();
-    for (let hour = 0; hour < 3; hour++) assert.deepEqual(await round(...listing), { a: "v2" });
+    const { round, saved } = createTableHost();
+    assert.deepEqual(await round(...listing), { a: "v2" });
+    saved.length = 0;
+    for (let hour = 0; hour < 2; hour++) assert.deepEqual(await round(...listing), { a: "v2" });
+    assert.deepEqual([...new Set(saved)], ["v2"]);
     assert.deepEqual(await round(pages[1]), { a: "v1" });
   }
 });

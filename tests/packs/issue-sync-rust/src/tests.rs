@@ -74,6 +74,21 @@ fn stale_duplicate_never_replaces_the_higher_version() {
 }
 
 #[test]
+fn second_stale_duplicate_of_a_pass_is_not_saved() {
+    let (new, old): (&[Value], &[Value]) = (&[issue("a", 2)], &[issue("a", 1)]);
+    let host = run(list(synced(new), 2, &[new, old, old]), &round());
+    let statements = host.requests().iter().filter(|request| request.destination == "app");
+    let rows = statements.flat_map(|request| request.json::<Vec<Value>>());
+    assert_eq!(rows.filter(|row| row["title"] != "v2").count(), 0);
+}
+
+#[test]
+fn fractional_version_of_the_typescript_sdk_counts_as_unknown() {
+    let host = TestHost::new().record("sync:issue/seen/a", &json!({"version": 1.5, "at": 1, "digest": "0"}));
+    assert_eq!(table(&run(list(host, 1, &[&[issue("a", 1)]]), &round())), ["a=v1"]);
+}
+
+#[test]
 fn rows_that_a_round_keeps_without_listing_them_keep_their_versions() {
     let host = run(list(synced(&[issue("a", 5), issue("b", 5)]), 2, &[]), &round());
     let host = run(host, &webhook("edited", issue("a", 3), 0));
