@@ -93,6 +93,8 @@ pub trait PagedSync {
     fn key(&self, record: &Self::Record) -> Option<String>;
 
     /// Returns a number that grows with each edit of a record, such as the time of the last one in microseconds.
+    ///
+    /// With `None`, the later arrival wins. To skip a record whose version is malformed, fail in [`Self::row`].
     fn version(&self, record: &Self::Record) -> Option<i64>;
 
     /// Returns what to save. If this fails, the record is skipped.
@@ -208,7 +210,7 @@ impl<S: PagedSync> Syncer<'_, S> {
         let mut table = Table::new(self.ctx, self.definition)?;
         let at = self.ctx.event().received_at.as_millis();
         let key = table.check_key(Some(key.into()));
-        apply_one(table, key.map(|key| Change { key, kind: Kind::Deleted, version, at, row: None })).await
+        apply_one(table, key.map(|key| Change::new(key, Kind::Deleted, version, at))).await
     }
 }
 

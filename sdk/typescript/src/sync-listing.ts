@@ -166,6 +166,7 @@ export class Listing<T, Row extends object> {
     const state = this.#state;
     const found = await table.readEntries(changes, [...parts.map((part) => part.recordKey), table.revision]);
     this.#noteRevision(found);
+    for (const change of changes) change.maySettle = !state.hasDisputes;
     const { winners, writes, hasDisputes } = table.decide(changes, found, "revision");
     if (hasDisputes) state.hasDisputes = true;
     const won = winners.length < changes.length && new Set(winners);

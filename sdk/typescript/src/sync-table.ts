@@ -74,7 +74,7 @@ export interface Entry {
   digest?: string;
   /**
    * Set in a `seen` entry when a round lists a lower version. That may be a stale duplicate, so the round lists again.
-   * The stored version clears this if it is listed too. Otherwise the lower one wins when it comes up again.
+   * The stored version clears this if it is listed too. Otherwise the lower one wins in the next pass.
    */
   disputed?: boolean;
   /** Set in a `gone` entry once a round has deleted the row from the table, and has counted that. */
@@ -90,6 +90,8 @@ export interface Change<Row> extends Entry {
   row?: Row;
   /** The row's JSON. Its `digest` is computed only when needed. */
   json?: Uint8Array;
+  /** Whether a listed copy wins against a `disputed` entry. It must not in the pass that has raised the dispute. */
+  maySettle?: boolean;
 }
 
 /**
@@ -341,7 +343,7 @@ function wins(change: Change<unknown>, seen: Entry | undefined, gone: Entry | un
       return order > 0 || (order === 0 && !gone && at >= Math.max(known.at, confirmedAt));
     case "listed":
       if (order > 0) return true;
-      return order === 0 || gone ? at >= known.at : known.disputed === true;
+      return order === 0 || gone ? at >= known.at : !!known.disputed && !!change.maySettle;
   }
 }
 

@@ -189,10 +189,13 @@ impl Listing {
     async fn record<S: PagedSync>(
         &mut self,
         table: &Table<'_, S>,
-        changes: Vec<Change<S::Row>>,
+        mut changes: Vec<Change<S::Row>>,
         parts: Vec<Part>,
         summary_keys: Vec<String>,
     ) -> Result<Vec<Target<S::Row>>, Failure> {
+        for change in &mut changes {
+            change.may_settle = !self.has_disputes;
+        }
         let others = [summary_keys.as_slice(), &[table.revision_key().to_owned()]].concat();
         let found = table.read_entries(changes.iter().map(|change| change.key.as_str()), others).await?;
         let revision = self.note_revision(table, &found);

@@ -350,8 +350,7 @@ impl<C: Serialize> Position<C> {
 
     async fn mark<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(), Failure> {
         let (_, missing) = self.find_missing(table).await?;
-        let changes =
-            missing.into_iter().map(|key| Change { key, kind: Kind::Missing, version: None, at: self.at, row: None });
+        let changes = missing.into_iter().map(|key| Change::new(key, Kind::Missing, None, self.at));
         table.record(changes.collect()).await?;
         if self.after.is_none() {
             self.phase = Phase::Delete;

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -60,7 +60,7 @@ const REPORTED_CHARACTERS_MAX: usize = 300;
 /// Its `version` is the provider's. The `version` of the `Record` around it is the host's, for conditional writes.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Entry {
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "read_version", skip_serializing_if = "Option::is_none")]
     version: Option<i64>,
     /// When the webhook arrived, or the round began.
     pub(super) at: i64,
@@ -68,12 +68,17 @@ pub(super) struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
     /// Set in a `seen` entry when a round lists a lower version. That may be a stale duplicate, so the round lists
-    /// again. The stored version clears this if it is listed too. Otherwise the lower one wins when it comes up again.
+    /// again. The stored version clears this if it is listed too. Otherwise the lower one wins in the next pass.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     disputed: bool,
     /// Set in a `gone` entry once a round has deleted the row from the table, and has counted that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) done: bool,
+}
+
+/// The TypeScript SDK also stores fractions and larger numbers. Those count as unknown.
+fn read_version<'de, D: Deserializer<'de>>(input: D) -> Result<Option<i64>, D::Error> {
+    Ok(Value::deserialize(input)?.as_i64())
 }
 
 impl Entry {
@@ -105,6 +110,8 @@ pub(super) struct Change<T> {
     pub(super) at: i64,
     /// `None` for a deletion, and for a listed record whose row is unusable.
     pub(super) row: Option<Row<T>>,
+    /// Whether a listed copy wins against a `disputed` entry. It must not in the pass that has raised the dispute.
+    pub(super) may_settle: bool,
 }
 
 pub(super) struct Row<T> {
@@ -233,11 +240,11 @@ impl<'a, S: PagedSync> Table<'a, S> {
         let key = self.check_key(self.definition.key(&record))?;
         let version = self.definition.version(&record);
         match self.definition.row(record).and_then(measure) {
-            Ok(row) => Some(Change { key, kind, version, at, row: Some(row) }),
+            Ok(row) => Some(Change { row: Some(row), ..Change::new(key, kind, version, at) }),
             Err(failure) => {
                 self.skip(Some(&key), &failure.to_string());
                 // A listed key must still be marked, or the round would delete its stored row.
-                (kind == Kind::Listed).then_some(Change { key, kind, version, at, row: None })
+                (kind == Kind::Listed).then(|| Change::new(key, kind, version, at))
             }
         }
     }
@@ -495,6 +502,11 @@ impl<'a, S: PagedSync> Table<'a, S> {
 }
 
 impl<T> Change<T> {
+    /// Returns a change without a row.
+    pub(super) fn new(key: String, kind: Kind, version: Option<i64>, at: i64) -> Self {
+        Self { key, kind, version, at, row: None, may_settle: false }
+    }
+
     /// Decides whether this is newer than what is known about its key. The last complete round began at `confirmed_at`.
     fn wins(&self, seen: Option<&Entry>, gone: Option<&Entry>, confirmed_at: i64) -> bool {
         // A listed record whose row is unusable must not replace the stored row.
@@ -512,7 +524,7 @@ impl<T> Change<T> {
             // Versions cannot decide here, so a round wins if it began after the stored change. If it began earlier,
             // its pages may come from a snapshot that predates that change.
             Kind::Listed if order.is_eq() || gone.is_some() => self.at >= known.at,
-            Kind::Listed => known.disputed,
+            Kind::Listed => known.disputed && self.may_settle,
         }
     }
 
