@@ -32,6 +32,20 @@ fn patches_still_apply() {
     assert_no_findings(outdated.collect(), "update these patches, and run their campaigns (`bugs` or `upgrade`):");
 }
 
+/// A migration whose number is taken would apply as a patch, but no host would run it.
+#[test]
+fn next_release_has_the_next_migration() {
+    let numbers = files("sql").into_iter().filter_map(|file| {
+        let (number, _) = file.path.strip_prefix("migrations/sqlite/")?.split_once('_')?;
+        number.parse::<u32>().ok()
+    });
+    let next = numbers.max().unwrap() + 1;
+    let patch = std::fs::read_to_string(root().join("tests/chaos/next-release.patch")).unwrap();
+    for expected in [format!("version: {next},"), format!("WHERE version = {next} "), format!("/{next:04}_")] {
+        assert!(patch.contains(&expected), "next-release.patch lacks `{expected}`");
+    }
+}
+
 /// All bugs are planted in one build, and switched on one at a time. A bug without its switch would always be active,
 /// and be found in place of the others.
 #[test]
