@@ -1,11 +1,15 @@
 //! A round writes only the records that have changed, and still repairs the table.
 
 use anyhow::ensure;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Env;
+use forebay_testkit::clock::ShiftedClock;
 use forebay_testkit::database;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::provider::Provider;
 use super::{CONFIRMED, RUST, Setup, TYPESCRIPT};
+use crate::support::wait;
 
 /// More pages than get an execution each.
 const ISSUES: usize = 45;
@@ -61,6 +65,63 @@ async fn round_writes_only_changes(pack: &str) -> anyhow::Result<()> {
 #[ignore = "needs postgres"]
 async fn round_writes_only_changes_in_rust() -> anyhow::Result<()> {
     round_writes_only_changes(RUST).await
+}
+
+/// Once retention has caught up, rounds without news add no more rows than it deletes.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn month_of_unchanged_rounds_keeps_the_database_flat() -> anyhow::Result<()> {
+    // Messages are left out, because a request becomes one only if it has to queue.
+    const TABLES: [&str; 10] = [
+        "event",
+        "event_body",
+        "receipt",
+        "work_item",
+        "continuation",
+        "step",
+        "flow_input",
+        "run_log",
+        "scoped_record",
+        "scoped_feed",
+    ];
+    let clock = ShiftedClock::new()?;
+    let mut setup = Setup::start(RUST, Provider::new(6, 50)).await?;
+    setup.harness.stop().await?;
+    let settings = [
+        ("FOREBAY_RETENTION_START_AFTER_SECONDS", "0"),
+        ("FOREBAY_TIMELINE_CLOCK_JUMP_SECONDS", "0"),
+        ("FOREBAY_RETENTION_EVENTS_DAYS", "7"),
+        ("FOREBAY_RETENTION_MESSAGES_DAYS", "7"),
+    ];
+    let env = &mut setup.harness.deployment.host.env;
+    env.extend(clock.env());
+    env.extend(settings.map(|(name, value)| (name, value.to_owned())));
+    setup.harness.restart().await?;
+
+    let counts = TABLES.map(|table| format!("SELECT '{table} ' || count(*) FROM {table}")).join(" UNION ALL ");
+    let mut samples = Vec::new();
+    for day in (0..=36_i64).step_by(4) {
+        if day > 0 {
+            clock.set_offset(day * 86_400)?;
+            let now = Env::system().now().shifted(day * 86_400_000);
+            let status =
+                async || Ok(setup.harness.admin().get("/api/v1/stats?retention=true").await?["retention"].take());
+            let has_passed = |status: &Value| {
+                let last = serde_json::from_value::<Timestamp>(status["last_pass_at"].clone());
+                status["phase"] == "idle" && last.is_ok_and(|at| at >= now)
+            };
+            wait::until("retention has passed", status, has_passed).await?;
+        }
+        // By then, the first round has expired, which did more than the others.
+        if day >= 16 {
+            samples.push(query_store(&setup, &counts)?);
+        }
+        for _ in 0..2 {
+            assert_eq!(setup.round().await?["complete"], true, "day {day}");
+        }
+    }
+    assert!(samples.iter().all(|sample| *sample == samples[0]), "{samples:#?}");
+    setup.assert_equal(&[]).await
 }
 
 mod extended {
