@@ -434,6 +434,33 @@ async fn roles_decide_what_a_feed_shows() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_token_reads_no_child_that_its_creator_may_not_read() -> anyhow::Result<()> {
+    let (host, _) = start_with_model().await?;
+    let admin = host.env.harness.admin().address;
+    let intake = host.env.harness.deployment.host.intake;
+    let run = host.begin(json!([start(&json!([emit("child")])), emit("parent"), wait("never")])).await?;
+    let child = id(&host.waiting(&run, "wait").await?["children"][0]["id"])?;
+    for role in ["send", "application"] {
+        let token =
+            host.env.api("POST", &format!("tokens?tenant={TENANT}"), json!({"name": role, "roles": [role]})).await?;
+        let bearer = format!("Bearer {}", id(&token["token"])?);
+        let mut request = http::Request::post(format!("/api/v1/runs/{run}/tokens"));
+        request = request.header("host", "localhost").header("authorization", &bearer);
+        let issued = forebay_testkit::http::Connection::open(admin).await?.send(request.body("".into())?).await?;
+        let token = id(&issued.json()?["token"])?;
+        let url = |run: &str| format!("/runs/{run}/events?token={token}");
+        expect(&mut Feed::open(intake, &url(&run), &[]).await?, "[parent]").await?;
+        if role == "send" {
+            assert_eq!(refusal(admin, &path(&child), &[("authorization", &bearer)]).await?, "403 forbidden");
+            assert_eq!(refusal(intake, &url(&child), &[]).await?, "403 forbidden");
+        } else {
+            expect(&mut Feed::open(intake, &url(&child), &[]).await?, "[child][succeeded]").await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invalid_names_and_values_fail_the_run() -> anyhow::Result<()> {
     let (host, _) = start_with_model().await?;
     for (op, text) in [

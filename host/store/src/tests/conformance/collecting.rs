@@ -67,6 +67,21 @@ async fn started_batch(fixture: &Fixture) -> (ClaimedWorkItem, WorkItemId) {
 
 #[apply(all_engines)]
 #[tokio::test]
+async fn collected_event_is_replayed_alone_only_if_repeats_are_allowed() {
+    let fixture = start().await;
+    let (item, taken) = started_batch(&fixture).await;
+    let collector = Execution::load(&fixture, item).await.start([spawn(None)]).complete("1").await;
+    let replay = async |request| fixture.store.work().replay(vec![request]).await.unwrap()[0];
+    for from_step in [None, Some(0)] {
+        let request = Replay { from_step, ..fixture.replay_request(taken) };
+        assert_eq!(replay(request).await, ReplayOutcome::Collected(collector));
+    }
+    let allowed = Replay { allows_repeats: true, ..fixture.replay_request(taken) };
+    assert!(matches!(replay(allowed).await, ReplayOutcome::Replayed(_)));
+}
+
+#[apply(all_engines)]
+#[tokio::test]
 async fn batch_waits_for_quiet_and_is_fixed_when_its_run_starts() {
     let fixture = start().await;
     let first = deliver(&fixture, "a", COLLECTING).await;

@@ -2,10 +2,13 @@
 
 use std::fmt::Write as _;
 
-use super::execution::{outcomes, run_with, start_with_shard, steps};
+use forebay_core::model::journal::JournalPrefix;
+
+use super::execution::{Execution, outcomes, run_with, start_with_shard, steps};
 use super::flows::{request, respond};
 use super::quotas::usage;
 use super::*;
+use crate::testing::GENERATION;
 
 /// Stores a run whose first step is a request with a stream.
 async fn streaming_run(fixture: &Fixture) -> WorkItemId {
@@ -63,6 +66,27 @@ async fn text_is_stored_and_counted_once_although_commits_fail() {
         end_step(&fixture, lease, run).await;
         assert!(transcript(&mut follow(&fixture, run).await).await == text + "[end true]", "{fault:?}");
     }
+}
+
+#[apply(all_engines)]
+#[tokio::test]
+async fn stream_of_a_step_that_a_drain_has_removed_ends_as_incomplete() {
+    let (fixture, lease) = start_with_shard().await;
+    let run = streaming_run(&fixture).await;
+    let mut writer = open_stream(&fixture, run).await;
+    writer.write("old").await;
+    writer.finish().await;
+    end_step(&fixture, lease, run).await;
+
+    let positions = fixture.store.work().unfinished_positions(&pack(), GENERATION, None, 1).await.unwrap();
+    let checked = fixture.store.work().runs_at(&positions).await.unwrap().pop().unwrap();
+    let keep = Some(JournalPrefix { steps: 0, completions: 0 });
+    let drain =
+        RunMove { run: checked, to: GENERATION, keep, allows_repeats: true, same_writes: false, now: fixture.now() };
+    assert!(fixture.store.work().move_run(drain).await.unwrap() == MoveOutcome::Moved);
+    Execution::claim(&fixture, run).await.start([request().into()]).suspend().await;
+    end_step(&fixture, lease, run).await;
+    assert_eq!(transcript(&mut follow(&fixture, run).await).await, "old[end false]");
 }
 
 /// The next attempt is then the first again.
