@@ -70,6 +70,8 @@ pub enum ReplayOutcome {
     WouldRepeat(u32),
     /// The run has ended by undoing its writes, so a replay has to start over.
     Compensated,
+    /// This run has taken the Event into its batch, so the replay could repeat that run's writes.
+    Collected(WorkItemId),
     /// The replay could overwrite what this later run of its source has written. Without a run, the history is
     /// too long or too old to rule that out.
     Overtaken(Option<WorkItemId>),
@@ -143,6 +145,7 @@ const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
         accounts, tags, progress, {kinship}, queue_class, action, journal_bytes, has_timers, began_at,
         same_writes_below, uncopied_step IS NULL AS has_all_steps, journal_pruned, conclusion, created_at,
+        CASE WHEN is_collected = 1 THEN superseded_by END AS collected_by,
         coalesce((SELECT first_item.lane_ordinal FROM work_item AS first_item WHERE first_item.id = work_item.chain_id),
             lane_ordinal) AS arrival,
         (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
@@ -202,6 +205,7 @@ row_struct! {
         /// Whether retention has deleted its steps, so that nothing shows which writes it has made.
         journal_pruned: bool,
         is_erased: bool,
+        collected_by: Option<WorkItemId>,
         conclusion: Conclusion,
         created_at: Timestamp,
         /// See `overtaking`.
@@ -451,6 +455,11 @@ impl LockedRows {
         }
         if parent.owner().is_some_and(|owner| self.ended.contains(&owner)) {
             return Err(ReplayOutcome::AccountChanged);
+        }
+        if !request.allows_repeats
+            && let Some(collector) = parent.collected_by
+        {
+            return Err(ReplayOutcome::Collected(collector));
         }
         if !request.includes_cancelled
             && let Some(&chain) = self.cancelled.get(&request.parent)
