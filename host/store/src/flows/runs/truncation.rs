@@ -32,6 +32,7 @@ use super::wind_down::TRY_LOCK_MESSAGE;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::flows::journal::{read_steps, truncate};
+use crate::flows::run_feed;
 use crate::flows::signals::Rendezvous;
 use crate::handles::Journals;
 
@@ -222,6 +223,7 @@ impl Truncation<'_> {
         // The journal counts towards the tenant's storage quota.
         tx.usage.add(self.tenant, -Usage::bytes(bytes));
         tx.connection.buffer(truncate(id, keep.steps));
+        tx.connection.buffer(run_feed::discard_streams(id, keep.steps));
         tx.connection.buffer(query!(UNRECEIVE, id, completions));
         tx.connection.buffer(query!(SHRINK, id, bytes, steps = keep.steps));
         // Other runs may wait for the signals that this one has given back.
