@@ -34,6 +34,18 @@ pub(crate) async fn follows(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -
     Ok(deps.store.queries().followed(&follower, &[(id, &start)]).await?.contains(&id))
 }
 
+/// Returns `true` if `caller` follows the run of the execution `id`, and all of its descendants.
+pub(crate) async fn follows_family(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<bool, ApiError> {
+    let start = find_start(deps, id).await?;
+    match follower(deps, caller, Some(&start.pack)).await? {
+        Some(RunFollower { offers, reach: Reach::Families | Reach::Notified }) => {
+            let follower = RunFollower { offers, reach: Reach::Families };
+            Ok(deps.store.queries().followed(&follower, &[(id, &start)]).await?.contains(&id))
+        }
+        _ => Ok(false),
+    }
+}
+
 /// Returns `true` if the role `send` suffices to cancel or resolve the run of the execution `id`.
 ///
 /// The run of a schedule belongs to the pack, even if an application has requested it.

@@ -122,11 +122,15 @@ async fn create_token(
         return Err(ApiError::Invalid(format!("`expires_in_secs` must be from 1 to {LIFETIME_SECS_MAX}")));
     }
     let expires_at = deps.env.now() + Duration::from_secs(lifetime_secs.into());
+    let run = find_owner(&deps, id).await?.run;
+    let sees_payloads = sees_payloads(&deps, &caller, id).await?;
+    let sees_family = caller.has_role(Role::Read) || run_access::follows_family(&deps, &caller, id).await?;
     let grant = FeedGrant {
-        run: find_owner(&deps, id).await?.run,
+        run,
         expires_at: caller.expires_at.map_or(expires_at, |own| own.min(expires_at)),
-        sees_payloads: sees_payloads(&deps, &caller, id).await?,
+        sees_payloads,
         is_limited: caller.tenant.is_some(),
+        is_run_only: sees_payloads && !sees_family,
     };
     let token = grant.sign(&signing_key(&deps).await?).to_string();
     let url = format!("{}/runs/{}/events?token={token}", deps.services()?.intake.base(), grant.run);
@@ -161,6 +165,9 @@ async fn follow_with_token(
     let slot = feeds.read_slot(None).await;
     let owner = find_owner(&deps, id).await?;
     drop(slot);
+    if grant.is_run_only && owner.run != grant.run {
+        return Err(denied(ApiError::Forbidden(format!("the token reads only {}", grant.run))));
+    }
     if !owner.is_within(grant.run) {
         return Err(denied(ApiError::Forbidden(format!("the token reads only {} and its descendants", grant.run))));
     }

@@ -113,6 +113,8 @@ pub struct FeedGrant {
     pub sees_payloads: bool,
     /// Whether the issuer is limited to the run's tenant.
     pub is_limited: bool,
+    /// Whether it excludes the descendants, of which the issuer may see less.
+    pub is_run_only: bool,
 }
 
 /// A signed [`FeedGrant`]. Nothing is stored for it, so any host can check it without a read.
@@ -139,7 +141,7 @@ impl FeedGrant {
     }
 
     fn flags(&self) -> u8 {
-        u8::from(self.sees_payloads) | (u8::from(self.is_limited) << 1)
+        u8::from(self.sees_payloads) | (u8::from(self.is_limited) << 1) | (u8::from(self.is_run_only) << 2)
     }
 }
 
@@ -172,12 +174,13 @@ impl FromStr for FeedToken {
             let [TOKEN_PREFIX, run, expiry, flags, signature] = Vec::from_iter(text.splitn(5, '.'))[..] else {
                 return None;
             };
-            let flags = flags.parse::<u8>().ok().filter(|flags| *flags < 4)?;
+            let flags = flags.parse::<u8>().ok().filter(|flags| *flags < 8)?;
             let grant = FeedGrant {
                 run: run.parse().ok()?,
                 expires_at: Timestamp::from_millis(expiry.parse().ok()?),
                 sees_payloads: flags & 1 != 0,
                 is_limited: flags & 2 != 0,
+                is_run_only: flags & 4 != 0,
             };
             let (high, low) = signature.split_at_checked(32)?;
             Some(Self { grant, signature: [u128::from_str_radix(high, 16).ok()?, u128::from_str_radix(low, 16).ok()?] })
@@ -193,7 +196,13 @@ mod tests {
     #[test]
     fn a_token_grants_only_what_was_signed() {
         let run = WorkItemId::from_bytes([1; 16]);
-        let grant = FeedGrant { run, expires_at: Timestamp::from_millis(5), sees_payloads: false, is_limited: true };
+        let grant = FeedGrant {
+            run,
+            expires_at: Timestamp::from_millis(5),
+            sees_payloads: false,
+            is_limited: true,
+            is_run_only: true,
+        };
         let text = grant.sign(&[7; 32]).to_string();
         let verify = |text: &str, secret| text.parse::<FeedToken>().ok()?.verify(&[secret; 32]);
         assert_eq!(verify(&text, 7), Some(grant));
