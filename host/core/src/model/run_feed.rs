@@ -201,13 +201,13 @@ mod tests {
             expires_at: Timestamp::from_millis(5),
             sees_payloads: false,
             is_limited: true,
-            is_run_only: true,
+            is_run_only: false,
         };
         let text = grant.sign(&[7; 32]).to_string();
         let verify = |text: &str, secret| text.parse::<FeedToken>().ok()?.verify(&[secret; 32]);
         assert_eq!(verify(&text, 7), Some(grant));
         assert_eq!(verify(&text, 8), None);
-        for (from, to) in [(".5.2.", ".6.2."), (".5.2.", ".5.3."), (".5.2.", ".5.0."), ("_01", "_02"), ("fbr", "fbt")] {
+        for (from, to) in [(".5.2.", ".6.2."), (".5.2.", ".5.3."), (".5.2.", ".5.6."), ("_01", "_02"), ("fbr", "fbt")] {
             assert_eq!(verify(&text.replacen(from, to, 1), 7), None, "{to}");
         }
         assert_eq!(verify(&text[..text.len() - 40], 7), None);
