@@ -398,11 +398,11 @@ test("the pages before one that fails are saved, and one that asks for a retry g
 });
 
 /**
- * Creates a sync whose table is the records `table/KEY`. A webhook waits for `delayMs`, and the first page of a pass
- * for ten seconds. The statement of a webhook that `fails` has no effect.
+ * Creates a sync whose table is the records `table/KEY`. `saved/NAME` has the last time at which a name was saved. A
+ * webhook waits for `delayMs`, and the first page of a pass for ten seconds. The statement of a webhook that `fails`
+ * has no effect.
  */
 function createTableHost() {
-  const saved = [];
   const items = sync({
     name: "item",
     async page(ctx, index = 0) {
@@ -418,8 +418,8 @@ function createTableHost() {
   });
   function change(ctx, writes) {
     if (ctx.event.json().fails) throw Failure.reject("the statement has failed");
-    saved.push(...writes.map(({ value }) => value));
-    return ctx.records.write(writes);
+    const names = new Set(writes.map(({ value }) => value));
+    return ctx.records.write([...writes, ...[...names].map((name) => ({ key: `saved/${name}`, value: Date.now() }))]);
   }
   const host = new TestHost({
     async run(ctx) {
@@ -442,7 +442,7 @@ function createTableHost() {
     return Object.fromEntries(rows.map(([key, name]) => [key.slice("table/".length), name]));
   }
   const round = async (...pages) => (await begin({ pages }), settle());
-  return { host, begin, settle, round, saved };
+  return { host, begin, settle, round };
 }
 
 const copy = (id, version, name = `v${version}`) => ({ id, version, name });
@@ -453,11 +453,11 @@ const AFTER_ROUND_MS = 600_000;
 test("a stale duplicate never replaces the higher version", async () => {
   const pages = [[copy("a", 2)], [copy("a", 1)]];
   for (const listing of [pages, pages.toReversed(), [...pages, pages[1]]]) {
-    const { round, saved } = createTableHost();
+    const { host, round } = createTableHost();
     assert.deepEqual(await round(...listing), { a: "v2" });
-    saved.length = 0;
+    const staleSave = host.records.get("saved/v1");
     for (let hour = 0; hour < 2; hour++) assert.deepEqual(await round(...listing), { a: "v2" });
-    assert.deepEqual([...new Set(saved)], ["v2"]);
+    assert.equal(host.records.get("saved/v1"), staleSave);
     assert.deepEqual(await round(pages[1]), { a: "v1" });
   }
 });
