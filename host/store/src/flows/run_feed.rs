@@ -11,7 +11,7 @@
 //!   against the tenant's quota, and is deleted with its journal.
 //! - The numbers of a feed's entries increase, and are never less than the time in microseconds. They thus do not repeat
 //!   after retention or a rewind, and a cursor whose entry is gone is recognized as stale.
-//! - A run that neither emits nor streams causes no statement here, unless its journal is truncated.
+//! - A run that neither emits nor streams causes no statement here.
 
 pub(crate) mod reader;
 pub(crate) mod streams;
@@ -41,8 +41,6 @@ const STORED_VALUE: &str = "SELECT run_feed.digest FROM {batch} {join} run_feed 
 /// A flow can have a step sent again after it has received the response. Readers who have seen the end of the stream
 /// then need a new entry, and the others must skip the old one.
 const SUPERSEDE: &str = "UPDATE run_feed SET name = NULL WHERE work_item_id = :run AND step_number = :step";
-
-const DISCARD_STREAMS: &str = "UPDATE run_feed SET is_complete = 0 WHERE work_item_id = :run AND step_number >= :first";
 
 const INSERT: &str =
     "INSERT INTO run_feed (chain_id, number, work_item_id, name, digest, document, step_number) VALUES {batch}";
@@ -208,9 +206,4 @@ pub(crate) fn delete_text(work_item_id: WorkItemId) -> Query {
 /// Like [`delete_text`], for the steps up to `last`.
 pub(crate) fn delete_text_through(run: WorkItemId, last: u32) -> Query {
     query!(DELETE_CHUNKS_THROUGH, run, last)
-}
-
-/// Returns the write that makes the streams from step `first` on end as incomplete, because other steps get their numbers.
-pub(crate) fn discard_streams(run: WorkItemId, first: u32) -> Query {
-    query!(DISCARD_STREAMS, run, first)
 }

@@ -32,7 +32,6 @@ use super::wind_down::TRY_LOCK_MESSAGE;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::flows::journal::{read_steps, truncate};
-use crate::flows::run_feed;
 use crate::flows::signals::Rendezvous;
 use crate::handles::Journals;
 
@@ -81,6 +80,9 @@ const DETACH: &str = "UPDATE work_item {index:work_item_id} SET parent_step = NU
 const UNRECEIVE: &str = "
     UPDATE step SET completion = NULL, received_at = NULL, elapsed_ms = NULL
     WHERE work_item_id = :id AND completion >= :completions";
+
+/// Other steps get these numbers, and their outcomes must not complete the streams of the removed ones.
+const DISCARD_STREAMS: &str = "UPDATE run_feed SET is_complete = 0 WHERE work_item_id = :id AND step_number >= :start";
 
 /// Also resets what refers to removed steps: `response_step` is the step that has answered the webhook, and
 /// `stuck_steps` the number of steps that the run had when it was last reported as stuck.
@@ -223,7 +225,7 @@ impl Truncation<'_> {
         // The journal counts towards the tenant's storage quota.
         tx.usage.add(self.tenant, -Usage::bytes(bytes));
         tx.connection.buffer(truncate(id, keep.steps));
-        tx.connection.buffer(run_feed::discard_streams(id, keep.steps));
+        tx.connection.buffer(query!(DISCARD_STREAMS, id, start = keep.steps));
         tx.connection.buffer(query!(UNRECEIVE, id, completions));
         tx.connection.buffer(query!(SHRINK, id, bytes, steps = keep.steps));
         // Other runs may wait for the signals that this one has given back.

@@ -84,6 +84,8 @@ async fn stream_of_a_step_that_a_drain_has_removed_ends_as_incomplete() {
     let drain =
         RunMove { run: checked, to: GENERATION, keep, allows_repeats: true, same_writes: false, now: fixture.now() };
     assert!(fixture.store.work().move_run(drain).await.unwrap() == MoveOutcome::Moved);
+    // The ID of a step's message depends on the time.
+    fixture.advance(Duration::from_secs(1));
     Execution::claim(&fixture, run).await.start([request().into()]).suspend().await;
     end_step(&fixture, lease, run).await;
     assert_eq!(transcript(&mut follow(&fixture, run).await).await, "old[end false]");
