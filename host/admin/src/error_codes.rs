@@ -34,7 +34,7 @@ codes! {
     TOKEN_EXPIRED = 401 "token_expired": "The token with which a feed is read has expired. Go on with a new one.";
     FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a tenant. See `message`.";
     NOT_FOUND = 404 "not_found": "The path or resource does not exist.";
-    UNKNOWN_STREAM = 404 "unknown_stream": "The run has ended without a stream of this name.";
+    UNKNOWN_STREAM = 404 "unknown_stream": "The run has ended, other than by failing, without such a stream.";
     METHOD_NOT_ALLOWED = 405 "method_not_allowed": "The path does not support this method.";
     INCOMPLETE_BODY = 408 "incomplete_body": "The request body was cut short or too slow. Nothing was stored.";
 

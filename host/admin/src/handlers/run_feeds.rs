@@ -59,7 +59,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .admits_starters()
             .only_reads()
             .summary("Creates a short-lived token with which a browser reads the feeds of a run and its descendants")
-            .description("The token shows what its creator may see. It cannot be revoked."),
+            .description(
+                "The token shows what its creator may see, so it reads only this run if the creator sees its result, but \
+                 not those of all its descendants. It cannot be revoked.",
+            ),
     ]
 }
 
