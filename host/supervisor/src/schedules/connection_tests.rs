@@ -252,3 +252,28 @@ async fn timing_comes_from_the_connection_or_else_its_tenant() {
         assert!(matches!(refusal, Err(TenantError::Forbidden(_))), "{refusal:?}");
     }
 }
+
+#[tokio::test]
+async fn timing_is_fixed_while_anything_that_an_operator_has_set_remains() {
+    let host = Host::start().await;
+    let work = Some("crm.2");
+    for (connection, update, author, is_fixed) in [
+        (None, json!({"cron": "@daily"}), Author::Tenant, false),
+        (None, json!({"time_zone": "CET"}), OPERATOR, true),
+        (None, json!({"time_zone": ""}), OPERATOR, false),
+        (None, json!({"time_zone": "EET"}), Author::Tenant, false),
+        (None, json!({"cron": "@weekly"}), OPERATOR, true),
+        (None, json!({"time_zone": ""}), OPERATOR, true),
+        (None, json!({"time_zone": "CET"}), OPERATOR, true),
+        // The manifest has a period, so the time zone goes too.
+        (None, json!({"cron": ""}), OPERATOR, false),
+        (None, json!({"cron": "@daily"}), Author::Tenant, false),
+        // Here the time zone stays, for the tenant's cron expression.
+        (work, json!({"cron": "@weekly", "time_zone": "CET"}), OPERATOR, true),
+        (work, json!({"cron": ""}), OPERATOR, true),
+        (work, json!({"time_zone": ""}), OPERATOR, false),
+    ] {
+        host.patch(connection, update.clone(), author).await.unwrap();
+        assert_eq!(!host.describe(connection).operator_keys.is_empty(), is_fixed, "{connection:?} {update}");
+    }
+}
