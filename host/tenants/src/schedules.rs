@@ -40,6 +40,18 @@ pub struct ScheduleOverride {
     /// Whether an operator has set the timing, so that the tenant cannot change that.
     #[serde(rename = "is_period_fixed")]
     pub is_timing_fixed: bool,
+    /// What that operator has set. Earlier releases neither write nor keep it: see [`Self::operator_timing`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    set_by_operator: Option<OperatorTiming>,
+}
+
+/// The parts of an override's timing that an operator has set. The timing is fixed until both are removed.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct OperatorTiming {
+    /// The period or the cron expression.
+    cadence: bool,
+    time_zone: bool,
 }
 
 impl ScheduleOverride {
@@ -73,7 +85,39 @@ impl ScheduleOverride {
         let time_zone = own.time_zone.clone().or_else(|| tenant.time_zone.clone());
         let is_timing_fixed = own.is_timing_fixed || tenant.is_timing_fixed;
         let Self { every_seconds, cron, .. } = if own.has_own_cadence() { own } else { tenant };
-        Self { is_paused, every_seconds, cron, time_zone, changed_at, is_paused_by_operator, is_timing_fixed }
+        // The combination is never changed or stored, so it need not say who has set what.
+        Self {
+            is_paused,
+            every_seconds,
+            cron,
+            time_zone,
+            changed_at,
+            is_paused_by_operator,
+            is_timing_fixed,
+            set_by_operator: None,
+        }
+    }
+
+    /// Returns what an operator has set. If that is not recorded, it is the cadence, or the time zone if there is none.
+    fn operator_timing(&self) -> OperatorTiming {
+        if !self.is_timing_fixed {
+            return OperatorTiming::default();
+        }
+        let cadence = self.has_own_cadence();
+        self.set_by_operator.unwrap_or(OperatorTiming { cadence, time_zone: !cadence })
+    }
+
+    /// Fixes the timing if any of what an operator has `set` remains, and otherwise returns control to the tenant.
+    fn update_lock(&mut self, set: OperatorTiming) {
+        let cadence = set.cadence && self.has_own_cadence();
+        let time_zone = set.time_zone && self.time_zone.is_some();
+        self.is_timing_fixed = cadence || time_zone;
+        self.set_by_operator = self.is_timing_fixed.then_some(OperatorTiming { cadence, time_zone });
+    }
+
+    fn remove_time_zone(&mut self) {
+        self.time_zone = None;
+        self.update_lock(self.operator_timing());
     }
 
     /// Returns `true` if a connection has a time zone that no cron expression uses, and that no operator has set.
@@ -105,19 +149,19 @@ impl ScheduleOverride {
         let every_seconds = update.every_seconds.map(|seconds| (seconds > 0).then_some(seconds));
         let cron = update.cron.clone().map(|cron| (!cron.is_empty()).then_some(cron));
         let time_zone = update.time_zone.clone().map(|zone| (!zone.is_empty()).then_some(zone));
-        let sets_a_key = matches!(every_seconds, Some(Some(_)))
-            || matches!(cron, Some(Some(_)))
-            || matches!(time_zone, Some(Some(_)));
+        let sets_cadence = matches!(every_seconds, Some(Some(_))) || matches!(cron, Some(Some(_)));
+        let mut operator_timing = self.operator_timing();
+        operator_timing.cadence |= is_operator && sets_cadence;
+        operator_timing.time_zone |= is_operator && matches!(time_zone, Some(Some(_)));
         // The last of a period and a cron expression to be set replaces the other.
-        if matches!(every_seconds, Some(Some(_))) || matches!(cron, Some(Some(_))) {
+        if sets_cadence {
             self.every_seconds = None;
             self.cron = None;
         }
         self.every_seconds = every_seconds.unwrap_or(self.every_seconds);
         self.cron = cron.unwrap_or_else(|| self.cron.take());
         self.time_zone = time_zone.unwrap_or_else(|| self.time_zone.take());
-        // An operator returns control by removing the cadence, or the time zone if there is none.
-        self.is_timing_fixed = is_operator && (sets_a_key || (self.is_timing_fixed && self.has_own_cadence()));
+        self.update_lock(operator_timing);
         self.changed_at = Some(now);
         Ok(())
     }
@@ -225,7 +269,7 @@ impl ResourceCache {
         if !own.has_unused_time_zone(self.schedule_override(id, None), declared) {
             return None;
         }
-        own.time_zone = None;
+        own.remove_time_zone();
         Some(ResourceOp::Set(serde_json::json!(overrides).to_string()))
     }
 
@@ -263,7 +307,7 @@ impl ResourceCache {
                         let reason = format!("`time_zone` has no effect without `cron`: the schedule ticks {cadence}");
                         return Err(TenantError::Invalid(reason));
                     }
-                    own.time_zone = None;
+                    own.remove_time_zone();
                 }
             }
             Ok(Some(ResourceOp::Set(serde_json::json!(overrides).to_string())))
