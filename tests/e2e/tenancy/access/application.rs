@@ -57,6 +57,26 @@ async fn application_times_the_schedules_that_a_pack_offers() -> anyhow::Result<
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_change_of_a_schedule_names_its_cause() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    activate_with(&harness, &root, SCHEDULES)?;
+    let app = root.create_token("app --role application");
+    app.expect(200, "PATCH tenants/acme", json!({})).await;
+    let sender = root.create_token("sender --role send");
+
+    for (client, status, cron, reason) in [
+        (&sender, 403, "@daily", "lacks the role `operate` or `connect`"),
+        (&app, 422, "0 25 * * *", "out of bounds"),
+        (&app, 422, "0 9 * *", "expected five fields"),
+    ] {
+        let body = json!({"name": "digest", "cron": cron});
+        let refusal = client.expect(status, "PATCH packs/scripted/schedules/acme", body).await;
+        assert!(refusal["error"]["message"].as_str().unwrap().contains(reason), "{refusal}");
+    }
+    Ok(())
+}
+
 /// The application follows the flows of connections, and the descendants of those and of its own runs, but controls
 /// none of them.
 #[tokio::test(flavor = "multi_thread")]
