@@ -152,11 +152,6 @@ fn describe_access(operation: &Operation) -> String {
         Some(role) if !operation.admits_tenants() => {
             format!("Requires the role `{role}`{alternative} for all tenants.")
         }
-        Some(role) if operation.limited_role == Some(Role::Connect) => {
-            format!(
-                "Requires the role `{role}`, or `connect` for a connection. A tenant's token is confined to that tenant."
-            )
-        }
         Some(role) if operation.limited_role == Some(Role::Send) => format!(
             "Requires the role `{role}`, or `send` for the runs that it may start. A tenant's token is \
              confined to that tenant."

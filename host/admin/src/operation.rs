@@ -318,7 +318,7 @@ impl Operation {
         Self { limited_role: Some(Role::Send), ..self }
     }
 
-    /// Also allows the role `connect`. The handler must show such a caller only what belongs to a connection.
+    /// Also allows the role `connect`. The handler must show such a caller only connections and offered schedules.
     pub(crate) fn admits_connectors(self) -> Self {
         Self { limited_role: Some(Role::Connect), ..self }
     }
@@ -372,10 +372,13 @@ impl Operation {
 
     /// Fails if `caller` may not use the operation, whatever its arguments.
     pub(crate) fn check(&self, caller: &Caller) -> Result<(), ApiError> {
-        let has_limited_role = self.limited_role.is_some_and(|role| caller.has_role(role));
-        let required_role = if has_limited_role { None } else { self.role };
         // Whatever its declared scope, an operation that `tenant_rights` does not list needs a token for all tenants.
-        caller.check(required_role, if self.admits_tenants() { self.scope } else { Scope::Host })
+        let scope = if self.admits_tenants() { self.scope } else { Scope::Host };
+        match (self.role, self.limited_role) {
+            (_, Some(limited)) if caller.has_role(limited) => caller.check(None, scope),
+            (Some(role), Some(limited)) if !caller.has_role(role) => Err(caller.missing_role(&[role, limited], scope)),
+            (role, _) => caller.check(role, scope),
+        }
     }
 
     /// Like [`Self::check`], but a refusal also names what the request's options need, since the operation's own role

@@ -118,10 +118,16 @@ impl Caller {
         if let Some(role) = role
             && !self.has_role(role)
         {
-            let tenants = if scope == Scope::Host && self.tenant.is_some() { " for all tenants" } else { "" };
-            return Err(ApiError::Forbidden(format!("token `{}` lacks the role `{role}`{tenants}", self.name)));
+            return Err(self.missing_role(&[role], scope));
         }
         if scope == Scope::Host { self.require_host("use this operation: ask an operator") } else { Ok(()) }
+    }
+
+    /// Returns the refusal of a caller that has none of `roles`, each of which would admit it.
+    pub(crate) fn missing_role(&self, roles: &[Role], scope: Scope) -> ApiError {
+        let roles = Vec::from_iter(roles.iter().map(|role| format!("`{role}`"))).join(" or ");
+        let tenants = if scope == Scope::Host && self.tenant.is_some() { " for all tenants" } else { "" };
+        ApiError::Forbidden(format!("token `{}` lacks the role {roles}{tenants}", self.name))
     }
 
     /// Returns the tenant to act on, which defaults to the caller's. Fails if the caller may not access it.
