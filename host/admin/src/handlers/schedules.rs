@@ -30,8 +30,8 @@ const PERIOD_SECONDS_MAX: u32 = 31_536_000;
 
 /// A manifest may add seconds and years. Applications pass on what their customers enter, so these may not.
 const CRON_FIELDS_MAX: usize = 5;
-const CRON_FORM: &str =
-    "five fields: minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7), as in `30 8 * * MON-FRI`";
+const CRON_FIELDS: &str =
+    "minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7), as in `30 8 * * MON-FRI`";
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -149,10 +149,20 @@ fn requested_cadence(update: &api::ScheduleUpdate) -> Result<Option<Cadence>, Ap
         (0, "") => Ok(None),
         (seconds @ ..=PERIOD_SECONDS_MAX, "") => Ok(Some(Cadence::Every(Duration::from_secs(seconds.into())))),
         (_, "") => refuse(format!("`every_seconds` must be at most {PERIOD_SECONDS_MAX}")),
-        (0, cron) if cron.split(' ').count() > CRON_FIELDS_MAX => refuse(format!("`cron` must have {CRON_FORM}")),
+        (0, cron) if cron.split(' ').count() > CRON_FIELDS_MAX => {
+            refuse(format!("`cron` must have five fields: {CRON_FIELDS}"))
+        }
         (0, cron) => match check_cron(cron) {
             Ok(()) => Ok(Some(Cadence::Cron { expression: cron.to_owned(), time_zone: "UTC".to_owned() })),
-            Err(CadenceError::Malformed(_)) => refuse(format!("`cron` is invalid: expected {CRON_FORM}")),
+            // The parser's own message would offer the seconds and years that only a manifest may have.
+            Err(CadenceError::Malformed(_)) if cron.split(' ').count() < CRON_FIELDS_MAX => {
+                refuse(format!("`cron` is invalid: expected five fields: {CRON_FIELDS}"))
+            }
+            Err(CadenceError::Malformed(cause)) => {
+                let cause = cause.to_string();
+                let cause = cause.trim_start_matches("Component error: ").trim_end_matches('.');
+                refuse(format!("`cron` is invalid: {cause}. Its fields are {CRON_FIELDS}"))
+            }
             Err(error) => refuse(format!("`cron` {error}")),
         },
         (_, _) => refuse("`cron` cannot be combined with `every_seconds`".to_owned()),
