@@ -100,6 +100,15 @@ async fn invalid_requests_return_descriptive_errors() {
 }
 
 #[tokio::test]
+async fn body_that_is_not_an_object_is_refused_as_such() {
+    let server = TestServer::start().await;
+    for body in ["null", " 5", "true", r#""text""#, "[]"] {
+        let refused = format_response(&server.post("/api/v1/lanes/gate", body).await);
+        assert!(refused.starts_with("400") && refused.contains("must be a JSON object"), "{body}: {refused}");
+    }
+}
+
+#[tokio::test]
 async fn oversized_body_is_rejected() {
     let server = TestServer::start().await;
     let path = "/api/v1/messages/msg_00000000000000000000000000000000/reschedule";
