@@ -330,7 +330,7 @@ pub(crate) async fn read_json(body: Body, bytes_max: usize) -> Result<Bytes, Api
     let too_large = |_| ApiError::TooLarge(bytes_max);
     let json = to_bytes(body, bytes_max).await.map_err(too_large)?;
     let json = to_utf8(Vec::from(json))?;
-    reject_array(&json)?;
+    reject_non_object(&json)?;
     Ok(Bytes::from(json))
 }
 
@@ -344,11 +344,15 @@ pub(crate) fn to_utf8(body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
     Ok(text.into_owned().into_bytes())
 }
 
-/// Fails if `json` is an array. Serde would accept the values of a struct's fields as an array, but the audit log can
-/// only record fields that have names.
-pub(crate) fn reject_array(json: &[u8]) -> Result<(), ApiError> {
-    let is_array = json.trim_ascii_start().starts_with(b"[");
-    if is_array { Err(ApiError::invalid("the request body must be a JSON object")) } else { Ok(()) }
+/// Fails unless `json` is blank or begins as an object.
+///
+/// Serde would accept the values of a struct's fields as an array, but the audit log can only record fields that have
+/// names. Its error for any other value names a Rust type.
+pub(crate) fn reject_non_object(json: &[u8]) -> Result<(), ApiError> {
+    match json.trim_ascii_start().first() {
+        None | Some(b'{') => Ok(()),
+        Some(_) => Err(ApiError::invalid("the request body must be a JSON object")),
+    }
 }
 
 /// A request body that is a pack file, and has not been read yet.

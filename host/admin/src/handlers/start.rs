@@ -37,7 +37,7 @@ use crate::audit::AuditDetails;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, Query, WaitTime, reject_array};
+use crate::extract::{Deps, Query, WaitTime, reject_non_object};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::scope::{Caller, Role, Scope};
 use crate::tenant_rights::{TENANT_KEY_PREFIX, scoped_key};
@@ -405,7 +405,7 @@ impl Parser {
 }
 
 fn parse_object<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
-    reject_array(json)?;
+    reject_non_object(json)?;
     serde_json::from_slice(json).map_err(|error| ApiError::malformed_body(json, error))
 }
 
