@@ -169,7 +169,9 @@ async fn follow_with_token(
     let owner = find_owner(&deps, id).await?;
     drop(slot);
     if grant.is_run_only && owner.run != grant.run {
-        return Err(denied(ApiError::Forbidden(format!("the token reads only {}", grant.run))));
+        let message =
+            format!("the token reads only {}: its creator may not read all of that run's descendants", grant.run);
+        return Err(denied(ApiError::Forbidden(message)));
     }
     if !owner.is_within(grant.run) {
         return Err(denied(ApiError::Forbidden(format!("the token reads only {} and its descendants", grant.run))));

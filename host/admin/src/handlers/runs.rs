@@ -413,7 +413,10 @@ fn check_outcome(
         ReplayOutcome::Compensated => Err(ApiError::new(codes::WOULD_REPEAT, COMPENSATED)),
         ReplayOutcome::Collected(run) => Err(ApiError::new(
             codes::WOULD_REPEAT,
-            format!("the event is in the batch of {run}: replay that run, or pass `allow_repeats` (--allow-repeats)"),
+            format!(
+                "the event is in the batch of {run}: replay that run, or pass `allow_repeats` (--allow-repeats) to \
+                 run this event by itself"
+            ),
         )),
         ReplayOutcome::Overtaken(later) => Err(ApiError::new(codes::WOULD_REPEAT, overtaken(later))),
         ReplayOutcome::JournalPruned => Err(ApiError::new(codes::WOULD_REPEAT, JOURNAL_PRUNED)),
