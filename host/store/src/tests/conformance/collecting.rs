@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::connection::{Owner, Transition};
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::retention::DAY;
 use forebay_core::model::source_rules::{BATCH_BYTES_MAX, Collect, SourceRules, WhenRunning};
@@ -211,12 +212,44 @@ async fn batch_has_the_events_of_one_account() {
     let fixture = start().await;
     deliver(&fixture, "a", COLLECTING).await;
     let connection = "slack.1".parse().unwrap();
-    let owner =
-        forebay_core::model::connection::Owner { connection, grant: 1, is_default: true, is_disconnecting: false };
+    let owner = Owner { connection, grant: 1, is_default: true, is_disconnecting: false };
     let webhook = fixture.webhook(vec![fixture.event("b", Some("thread"), "")]);
     fixture.store.work().enqueue(Webhook { owner: Some(owner), source_rules: COLLECTING, ..webhook }).await.unwrap();
     fixture.advance(MAX_WAIT);
     assert_eq!(batch(&fixture, &claim_due(&fixture).await[0]).await, ["a"]);
+}
+
+/// Both accounts have the name `default`, and so the same lanes, while the new one is on trial.
+#[tokio::test]
+async fn new_account_neither_gives_way_to_the_old_one_nor_replaces_its_run() {
+    for when_running in [WhenRunning::Skip, WhenRunning::Replace] {
+        let fixture = start().await;
+        let source_rules = SourceRules { collect: None, when_running };
+        let deliver_for = async |owner: &Owner, key: &str| {
+            let event = fixture.event(key, Some("thread"), key);
+            let id = event.work_item_id;
+            let webhook = Webhook { owner: Some(owner.clone()), source_rules, ..fixture.webhook(vec![event]) };
+            fixture.store.work().enqueue(webhook).await.unwrap();
+            id
+        };
+        let old = fixture.connect("slack", "default", "old").await;
+        let earlier = deliver_for(&old, "a").await;
+        fixture.transition(&old.connection, Transition::Disconnect).await;
+        let new = fixture.begin_grant("slack", "default", "new").await;
+        let first = deliver_for(&new, "b").await;
+        assert_eq!(fixture.state(earlier).await, WorkState::Ready, "{when_running:?}");
+        assert_eq!(fixture.state(first).await, WorkState::Blocked, "{when_running:?}");
+
+        // The rule still applies within the new account.
+        let second = deliver_for(&new, "c").await;
+        let survivor = if when_running == WhenRunning::Skip { first } else { second };
+        fixture.transition(&new.connection, Transition::Keep).await;
+        fixture.store.runs().end_owned(&tenant(), &old.connection, old.grant + 1, 8, fixture.now()).await.unwrap();
+        assert_eq!(ids(&claim_due(&fixture).await), [survivor], "{when_running:?}");
+        let displaced = if survivor == first { second } else { first };
+        assert_eq!(show(&fixture, displaced).await.displaced_by, Some(survivor));
+        fixture.assert_counters_match().await;
+    }
 }
 
 #[apply(all_engines)]
