@@ -62,16 +62,17 @@ export class DirectCaller {
 
   /** Returns the host's URL for a path or a URL of the provider. */
   #url(target: string): URL {
+    const base = new URL(this.#transport.base + this.#path);
     let rest = target;
     if (/^https?:/i.test(target)) {
       // A link in an earlier response already leads through the host, which may not know its own public URL.
+      // Only the start of the path counts, because the rest can be a user's text, such as the name of a file.
       const { origin, pathname, search } = new URL(target);
-      const at = pathname.indexOf(`${this.#path}/`);
-      rest = (at < 0 ? `/${origin}${pathname}` : pathname.slice(at + this.#path.length)) + search;
+      const prefix = [base.pathname, this.#path].find((path) => pathname.startsWith(`${path}/`));
+      rest = (prefix === undefined ? `/${origin}${pathname}` : pathname.slice(prefix.length)) + search;
     } else if (!/^([/?]|$)/.test(target)) {
       throw new TypeError("the path of a direct call must start with `/`");
     }
-    const base = new URL(this.#transport.base + this.#path);
     const url = new URL(base.href + rest);
     // `URL` resolves dot segments, which could lead to another tenant or to the admin API.
     if (!`${url.pathname}/`.startsWith(`${base.pathname}/`)) {

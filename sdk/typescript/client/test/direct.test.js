@@ -53,3 +53,17 @@ test("the host's error has its code even without a body", async (t) => {
     await assert.rejects(call, { name: "ApiError", status: 424, code: "connection_missing" });
   }
 });
+
+test("only the start of a URL's path marks it as a link through the host", async (t) => {
+  const { url, lines } = await scripted(t, Array(4).fill(relayed(200)));
+  const fetch = new Forebay({ url: `${url}/admin` }).fetchFor("acme", "drive");
+  // A user has chosen the name of this file.
+  const file = "https://api.example/files/direct/acme/drive/folders/1";
+  await fetch(file, { method: "DELETE" });
+  await fetch(`${url}/admin/direct/acme/drive/${file}`);
+  // These come from a host that does not know its public URL.
+  await fetch(`http://internal.example/admin/direct/acme/drive/${file}`);
+  await fetch(`http://internal.example/direct/acme/drive/${file}`);
+  const expected = ["DELETE", "GET", "GET", "GET"].map((method) => `${method} /admin/direct/acme/drive/${file}`);
+  assert.deepEqual(lines(), expected);
+});
