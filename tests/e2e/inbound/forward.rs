@@ -256,6 +256,40 @@ async fn manifest_alone_is_a_pack_that_outlives_restarts() -> anyhow::Result<()>
     Ok(())
 }
 
+/// With `collect`, each event of a batch is filtered by its own type, and sent in order with its own `webhook-id`.
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_batch_is_forwarded_event_by_event() -> anyhow::Result<()> {
+    let mut harness = Harness::prepare(&[], "").await?;
+    let manifest = "name = 'shop'\nversion = '1'\ndestinations = ['sink']\n[forward]\ntypes = ['order.*']\n\
+        [[routes]]\npath = 'shop'\nverify = 'plain'\ndedup_key = 'none'\nevent_type = { pointer = '/kind' }\n\
+        source_key = { pointer = '/order' }\ncollect = { max_wait_ms = 3_600_000, max_events = 5 }";
+    let file = harness.deployment.path().join("shop.fpk");
+    std::fs::write(&file, forebay_wasm::PackFile::encode(manifest, &[])?)?;
+    harness.restart().await?;
+    let installed = forebay(&harness, &["pack", "install", "--activate", file.to_str().unwrap()]);
+    assert!(installed.status.success(), "{installed:?}");
+    let webhook = |kind: &str| signed("1", "", json!({"order": "7", "kind": kind}).to_string());
+    for kind in ["ping", "order.changed", "order.changed", "ping"] {
+        assert_eq!(harness.deliver_to("shop", &webhook(kind)).await?.status, 202);
+    }
+    harness.stop().await?;
+    harness.restart().await?;
+    assert_eq!(harness.deliver_to("shop", &webhook("order.paid")).await?.status, 202);
+    let count = async || Ok(received::messages(&harness.sink).len());
+    wait::until("the batch is forwarded", count, |count| *count >= 3).await?;
+    harness.settle_all().await?;
+
+    let mut kinds = Vec::new();
+    for request in harness.sink.received() {
+        let body: serde_json::Value = serde_json::from_slice(&request.body)?;
+        let kind = request.headers["forebay-event-type"].to_str()?;
+        assert_eq!(body["kind"], kind);
+        kinds.push(kind.to_owned());
+    }
+    assert_eq!(kinds, ["order.changed", "order.changed", "order.paid"]);
+    Ok(())
+}
+
 /// A pack is installed only if each of its routes has a dedup key, or says that it has none.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_route_names_its_dedup_key_or_says_that_it_has_none() -> anyhow::Result<()> {

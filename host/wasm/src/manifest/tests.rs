@@ -706,8 +706,7 @@ fn signals_and_responses_are_validated() {
         let error = parse_manifest(&text).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    let collect = "dedup_key = 'body'\nsource_key = { pointer = '/id' }\ncollect = { max_wait_ms = 9 }";
-    for keys in ["signal = 'a'", "response = 'flow'", collect] {
+    for keys in ["signal = 'a'", "response = 'flow'"] {
         let text =
             format!("{PREAMBLE}destinations = ['b']\n[forward]\n[[routes]]\npath = 'a'\nverify = 'plain'\n{keys}");
         assert!(parse_manifest(&text).unwrap_err().to_string().contains("with `[forward]`"));
