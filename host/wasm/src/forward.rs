@@ -20,12 +20,26 @@ use super::{EmittedMessage, FlowOutput, RunOutcome};
 /// Largest body that can be forwarded.
 pub const FORWARD_BYTES_MAX: usize = BODY_BYTES_MAX;
 
-/// Returns one message per destination, unless the event's type is filtered out.
+/// Forwards `event` and those that it has collected, oldest first, apart from those whose types are filtered out.
 pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Result<RunOutcome, Failure> {
-    let event_type = event.event_type.as_deref().unwrap_or_default();
-    if !forward.types.is_empty() && !forward.types.iter().any(|pattern| pattern.matches(event_type)) {
+    let mut messages = Vec::new();
+    for event in std::iter::once(event).chain(&event.collected).filter(|event| is_wanted(forward, event)) {
+        messages.extend(copies(manifest, event)?);
+    }
+    // A forwarding pack has at least one destination.
+    if messages.is_empty() {
         return Ok(RunOutcome::Ignored { reason: "the event's type is not in `types`".to_owned() });
     }
+    Ok(RunOutcome::Completed(FlowOutput { messages, ..FlowOutput::EMPTY }))
+}
+
+fn is_wanted(forward: &Forward, event: &Event) -> bool {
+    let event_type = event.event_type.as_deref().unwrap_or_default();
+    forward.types.is_empty() || forward.types.iter().any(|pattern| pattern.matches(event_type))
+}
+
+/// Returns one message per destination.
+fn copies(manifest: &Manifest, event: &Event) -> Result<Vec<EmittedMessage>, Failure> {
     if event.body.len() > FORWARD_BYTES_MAX {
         return Err(bad_output(format!("cannot forward {} bytes (maximum {FORWARD_BYTES_MAX})", event.body.len())));
     }
@@ -47,7 +61,7 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
         due: Due::Now,
         expire_at: None,
     });
-    Ok(RunOutcome::Completed(FlowOutput { messages: messages.collect(), ..FlowOutput::EMPTY }))
+    Ok(messages.collect())
 }
 
 /// Returns the event's type and its stored headers, apart from those that only the host may set.

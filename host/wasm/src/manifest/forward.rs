@@ -62,9 +62,6 @@ pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
     if route.signal.is_some() {
         return invalid("signal", "has no effect with `[forward]`, which never waits for a signal: remove it");
     }
-    if route.source_rules.collect.is_some() {
-        return invalid("collect", "cannot be used with `[forward]`, which sends each event by itself: remove it");
-    }
     if matches!(route.response, AckResponse::Flow { .. }) {
         return invalid("response", "cannot come from the flow with `[forward]`, which runs no code: use a constant");
     }
