@@ -46,7 +46,7 @@ pub(super) struct Decision {
     pub(super) resolution: Resolution,
     /// Its status; defaults to 200
     #[arg(long, help_heading = RESPONSE, value_name = "CODE", conflicts_with = "filter")]
-    response_status: Option<u16>,
+    response_status: Option<u32>,
     /// One of its headers; can be repeated
     #[arg(long = "header", help_heading = RESPONSE, value_name = "NAME:VALUE", conflicts_with = "filter")]
     #[arg(value_parser = parse_header)]

@@ -235,10 +235,9 @@ fn parse_response(supplied: api::SuppliedResponse, call: &StepCall) -> Result<St
         return Err(unprocessable("the response of a step with `store` or `registers` cannot be supplied"));
     }
     // After any other status, a client library or a replay would send the request again.
-    let status = status.unwrap_or(200);
-    if !(200..400).contains(&status) {
+    let Ok(status @ 200..400) = u16::try_from(status.unwrap_or(200)) else {
         return Err(unprocessable("the `status` of a request that was carried out must be from 200 to 399"));
-    }
+    };
     let mut headers = headers.into_iter().map(parse_header).collect::<Result<Vec<_>, _>>()?;
     let header_bytes: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     if headers.len() > HEADERS_MAX || header_bytes > HEADER_BYTES_MAX {
