@@ -89,7 +89,7 @@ pub struct RunTokenRequest {
     pub expires_in_secs: Option<u32>,
 }
 
-/// A token that reads the feeds of one run and its descendants.
+/// A token that reads the feed of one run, and those of its descendants if its creator may.
 #[apply(response!)]
 pub struct RunToken {
     /// The token.

@@ -469,7 +469,7 @@ export interface components {
          * @enum {string}
          */
         RunStatus: "queued" | "running" | "waiting" | "retrying" | "cancelling" | "succeeded" | "ignored" | "failed" | "cancelled";
-        /** A token that reads the feeds of one run and its descendants. */
+        /** A token that reads the feed of one run, and those of its descendants if its creator may. */
         RunToken: {
             /** When it expires, which is no later than the token that has created it. */
             expires_at: components["schemas"]["Timestamp"];

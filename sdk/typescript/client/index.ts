@@ -279,8 +279,8 @@ class Runs {
   }
 
   /**
-   * Returns a short-lived token that can only read the feeds of this run and its descendants. Give its `url` to a
-   * browser, for {@link followRun}. It expires after 15 minutes by default.
+   * Returns a short-lived token that can only read the feed of this run, and those of its descendants if this client
+   * may. Give its `url` to a browser, for {@link followRun}. It expires after 15 minutes by default.
    */
   async createToken(id: string, options: RunOptions & { expiresInSecs?: number } = {}): Promise<RunToken> {
     await this.#checkTenant(id, options);
