@@ -1,5 +1,6 @@
 //! Checks `host/deploy/monitoring` with `promtool`, and with a Prometheus server that scrapes two hosts.
 
+use forebay_platform::local_hosts;
 use forebay_testkit::http::get;
 use forebay_testkit::process::free_address;
 
@@ -60,8 +61,16 @@ mod extended {
         let with_tls =
             Harness::start_with(&[], &format!("[intake]\ntls_cert_file = {cert}\ntls_key_file = {key}\n")).await?;
         let targets = [admin, with_tls.deployment.host.admin];
-        let job = json!({"job_name": "forebay", "scrape_interval": "1s", "static_configs": [{"targets": targets}]});
-        std::fs::write(host.deployment.path().join("prometheus.yml"), json!({"scrape_configs": [job]}).to_string())?;
+        // These hosts share no database, so each has a token of its own.
+        let jobs = targets.map(|target| {
+            json!({
+                "job_name": target,
+                "scrape_interval": "1s",
+                "authorization": {"credentials_file": format!("{}.token", target.port())},
+                "static_configs": [{"targets": [target], "labels": {"job": "forebay"}}],
+            })
+        });
+        std::fs::write(host.deployment.path().join("prometheus.yml"), json!({"scrape_configs": jobs}).to_string())?;
         let _server = Command::new(prometheus)
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", "--log.level=error"])
             .arg(format!("--web.listen-address={address}"))
@@ -69,6 +78,10 @@ mod extended {
             .kill_on_drop(true)
             .spawn()?;
         host.restart().await?;
+        for target in targets {
+            let token = local_hosts::token(target).context("the host has no token")?;
+            std::fs::write(host.deployment.path().join(format!("{}.token", target.port())), token)?;
+        }
         start_flow(&host, "a", json!([{"call": {"to": "sink"}}, {"emit": "sink"}])).await?;
         start_flow(&host, "b", json!([{"reject_unless": "never"}])).await?;
         host.admin().post("/api/v1/messages", json!({})).await?;
