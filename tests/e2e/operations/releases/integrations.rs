@@ -270,7 +270,8 @@ async fn populate(site: &Site, ledger: &Ledger, packs: &Path) -> anyhow::Result<
 
     let responses = read_resources(site, &cursor).await?;
     Ok(json!({
-        "format": 2, "hook_secrets": hook_secrets, "retried_notification": retried, "cursor": cursor, "responses": responses,
+        "format": 2, "sync_marks": true, "hook_secrets": hook_secrets, "retried_notification": retried, "cursor": cursor,
+        "responses": responses,
     }))
 }
 
@@ -510,7 +511,8 @@ async fn finish(files: &Files, product: Option<Product>, ledger: Option<Product>
             set_gate(&site, "ledger", "open").await?;
             unconfirmed = writes;
         }
-        check_end(&site, &recording, &format!("{}{unconfirmed}", expected::EXECUTIONS)).await?;
+        let marks = if recording["sync_marks"] == true { expected::SYNC_MARKS } else { "" };
+        check_end(&site, &recording, &format!("{}{marks}{unconfirmed}", expected::EXECUTIONS)).await?;
         if let Some(ledger) = &ledger {
             ensure!(ledger.entries()? == entries, "{:?}", ledger.entries());
         }

@@ -23,7 +23,7 @@ pub(super) const SINCE_FORMAT_2: [(&str, &str); 8] = [
 ];
 
 /// Every execution, from before and after the kill: its tenant, the ID of its webhook or else its pack and flow, and its
-/// note or status. The run of a timer has the name of the run that set it. One more is below.
+/// note or status. The run of a timer has the name of the run that set it. The rest are below.
 pub(super) const EXECUTIONS: &str = r#"
 acme a-data ["200 ok","1","written"]
 acme a-data ignored
@@ -88,6 +88,13 @@ demo issue-sync-rust round succeeded
 demo issue-sync-rust round succeeded
 demo issue-sync-rust round saved 3, deleted 2, skipped 0
 "#;
+
+/// The further executions of a round, if the recorded pack's SDK finds missing rows by marking the listed ones.
+pub(super) const SYNC_MARKS: &str = "
+demo issue-sync-rust round succeeded
+demo issue-sync-rust round succeeded
+demo issue-sync-rust round succeeded
+";
 
 /// The run whose first write was committed, but not confirmed, at the kill.
 pub(super) const WRITES_FINISHED: &str = r#"acme unconfirmed ["200 {\"rows\":[],\"count\":1}","200 {\"rows\":[],\"count\":1}","200 {\"rows\":[],\"count\":1}"]"#;
