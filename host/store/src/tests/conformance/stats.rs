@@ -100,7 +100,8 @@ impl Workload {
             0 => Disposition::Release,
             1 => Disposition::Retry { failure: failure(), run_after, leaves_lane, changes: None },
             2 => Disposition::Dead { failure: failure(), leaves_lane, changes: None },
-            3 => {
+            // This claim may have expired, and a later one may have suspended the run on a step.
+            3 if self.fixture.state(item.id).await != WorkState::Waiting => {
                 let (wait, step) = super::flows::next_step(&self.fixture, &item).await;
                 self.messages.push(step);
                 wait
