@@ -1,7 +1,7 @@
 //! Online backup and atomic restore of the SQLite store, for `forebay backup` and `forebay restore`.
 //!
-//! A backup is a plain SQLite file with a [`checksum`]. Both operations write a copy under a temporary name, verify and sync it, and then
-//! rename it. A restore that is interrupted before that rename leaves the old store usable.
+//! A backup is a plain SQLite file with a checksum. Both operations write a copy under a temporary name, verify and
+//! sync it, and then rename it. A restore that is interrupted before that rename leaves the old store usable.
 //!
 //! Blobs are response bodies that are stored as files outside the database. They cannot be rebuilt, so those in the
 //! data directory are copied to a directory beside the backup file.

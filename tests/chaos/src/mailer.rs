@@ -1,6 +1,6 @@
 //! The *mailer*: an API that ignores idempotency keys, and for which nothing is declared safe to repeat.
 //!
-//! This module has its responses, and the client of [`Feature::Mail`]. That client is also the operator who resolves
+//! This module has its responses, and the client of `Feature::Mail`. That client is also the operator who resolves
 //! the writes that the hosts hold, so that every run still ends. `check::writes` judges what arrives.
 
 use std::net::SocketAddr;

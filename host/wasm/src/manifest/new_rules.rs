@@ -1,7 +1,7 @@
 //! The rules that apply only to a manifest that is being built or installed.
 //!
-//! Hosts parse the manifests of stored generations again at every start, so [`parse_manifest`](super::parse_manifest)
-//! must keep accepting whatever a release has accepted. A stricter rule belongs here instead.
+//! Hosts parse the manifests of stored generations again at every start, so [`parse_manifest`] must keep accepting
+//! whatever a release has accepted. A stricter rule belongs here instead.
 
 use forebay_toml_schema::Report;
 use serde_json::Value;
