@@ -73,6 +73,21 @@ fn collect_and_when_running_order_a_route_by_source() {
     "#]].assert_eq(&errors);
 }
 
+/// A run may emit 1,024 messages. A deploy can give a queued run 16 destinations, however few it had on arrival.
+#[test]
+fn forwarded_batch_fits_the_messages_of_one_run() {
+    let route = "[[routes]]\npath = 'a'\nverify = 'plain'\ndedup_key = 'body'\nsource_key = { pointer = '/id' }";
+    let events_max = |forward: &str, max_events: &str| {
+        let collect = format!("collect = {{ max_wait_ms = 9{max_events} }}");
+        let manifest = parse_manifest(&format!("{PREAMBLE}destinations = ['b']\n{forward}\n{route}\n{collect}"));
+        manifest.unwrap().routes[0].source_rules.collect.unwrap().events_max()
+    };
+    assert_eq!(events_max("[forward]", ", max_events = 1_000"), 1_024 / 16);
+    assert_eq!(events_max("[forward]", ""), 1_024 / 16);
+    assert_eq!(events_max("[forward]", ", max_events = 5"), 5);
+    assert_eq!(events_max("", ", max_events = 1_000"), 1_000);
+}
+
 #[test]
 fn schema_is_up_to_date() {
     expect_file!["../../../../docs/reference/pack.schema.json"].assert_eq(&format!("{:#}\n", *MANIFEST_SCHEMA));
