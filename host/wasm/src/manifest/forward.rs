@@ -14,6 +14,15 @@ use super::{RawLimits, RawManifest};
 /// One transaction stores a copy of the body for each destination.
 const DESTINATIONS_MAX: usize = 16;
 
+/// Number of messages that one run commits, which is also the highest `limits.messages` of a pack with code.
+const MESSAGES_MAX: usize = 1_024;
+
+/// Number of events in a batch.
+///
+/// It does not depend on the pack's own destinations, because a run keeps the `collect` with which it arrived when a
+/// deploy, a drain or a replay gives it a generation that has more.
+const BATCH_EVENTS_MAX: usize = MESSAGES_MAX / DESTINATIONS_MAX;
+
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawForward {
@@ -57,7 +66,7 @@ pub(super) fn check_types(manifest: &Manifest) -> Result<(), Invalid> {
     }
 }
 
-/// Checks that a route needs no code, and makes it keep what a receiver needs to decode its events.
+/// Checks that a route needs no code, makes it keep what a receiver needs to decode its events, and bounds its batches.
 pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
     if route.signal.is_some() {
         return invalid("signal", "has no effect with `[forward]`, which never waits for a signal: remove it");
@@ -68,6 +77,9 @@ pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
     // The body is forwarded as it arrived, so the receiver has to know whether it is compressed.
     if !route.keep_headers.contains(&CONTENT_ENCODING) {
         route.keep_headers.push(CONTENT_ENCODING);
+    }
+    if let Some(collect) = &mut route.source_rules.collect {
+        collect.max_events = Some(collect.events_max().min(BATCH_EVENTS_MAX) as u32);
     }
     Ok(route)
 }
