@@ -252,6 +252,31 @@ async fn new_account_neither_gives_way_to_the_old_one_nor_replaces_its_run() {
     }
 }
 
+/// The tenant's own run outlasts the account that it is bound to, but cannot do the work of the next one.
+#[tokio::test]
+async fn new_account_is_not_skipped_for_a_tenants_run_of_the_old_one() {
+    let fixture = start().await;
+    let source_rules = SourceRules { collect: None, when_running: WhenRunning::Skip };
+    let old = fixture.connect("slack", "default", "old").await;
+    let earlier = deliver(&fixture, "a", source_rules).await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    let new = fixture.connect("slack", "default", "new").await;
+    let first = deliver(&fixture, "b", source_rules).await;
+    assert_eq!(fixture.state(first).await, WorkState::Blocked);
+
+    // The connection's own event gives way only to the run that is bound to its account.
+    let event = fixture.event("c", Some("thread"), "c");
+    let second = event.work_item_id;
+    let webhook = Webhook { owner: Some(new), source_rules, ..fixture.webhook(vec![event]) };
+    fixture.store.work().enqueue(webhook).await.unwrap();
+    assert_eq!(show(&fixture, second).await.displaced_by, Some(first));
+
+    // No cleanup ends the tenant's run, so `replace` must not wait for it.
+    let newest = deliver(&fixture, "d", REPLACING).await;
+    assert_eq!(show(&fixture, earlier).await.displaced_by, Some(newest));
+    fixture.assert_counters_match().await;
+}
+
 #[apply(all_engines)]
 #[tokio::test]
 async fn replaced_run_compensates_before_the_newest_starts() {
