@@ -28,9 +28,11 @@ impl MemoryHost {
         let runs = self.lanes[&lane].iter().copied().filter(|run| self.runs[*run].rerun.input.timer.is_none());
         let runs = Vec::from_iter(runs);
         let contenders = Vec::from_iter(runs.iter().map(|&index| {
-            let HostedRun { family, rules, .. } = &self.runs[index];
+            let HostedRun { family, rules, rerun, .. } = &self.runs[index];
             let ancestors = family.ancestors.clone();
-            Contender { chain: family.chain, ancestors, flow: family.flow.clone(), rules: *rules, is_new: index == new }
+            let accounts = rerun.input.accounts.clone();
+            let flow = family.flow.clone();
+            Contender { chain: family.chain, ancestors, accounts, flow, rules: *rules, is_new: index == new }
         }));
         for Displacement { run, fate, by } in resolve(&contenders) {
             match fate {

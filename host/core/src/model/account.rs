@@ -226,6 +226,26 @@ impl AccountStamp {
             })
     }
 
+    /// Returns `true` if the two stamps are owned by different connections to one app.
+    pub fn has_other_owner_than(&self, other: &Self) -> bool {
+        self.owner.as_ref().is_some_and(|Owner { connection, .. }| {
+            other.owner_at(&connection.app).is_some_and(|owner| owner.connection.number != connection.number)
+        })
+    }
+
+    /// Returns `true` if, at some app, the two stamps use different connections for a request that names none, or for
+    /// one that names `default`. A binding that is still open differs from no other.
+    pub fn has_other_account_than(&self, other: &Self) -> bool {
+        let default = ConnectionName::default();
+        let mut apps = self.apps.keys().chain(self.owner.as_ref().map(|owner| &owner.connection.app));
+        apps.any(|app| {
+            [None, Some(&default)].into_iter().any(|name| match (self.bound(app, name), other.bound(app, name)) {
+                (Some(Choice::Only(ours)), Some(Choice::Only(theirs))) => ours != theirs,
+                _ => false,
+            })
+        })
+    }
+
     /// Returns `true` unless a signal of `sender` comes from another account than the run has at that app.
     pub fn hears(&self, sender: &Self) -> bool {
         sender.owner.as_ref().is_none_or(|Owner { connection, .. }| match self.bound(&connection.app, None) {

@@ -15,6 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::account::AccountStamp;
 use super::ids::WorkItemId;
 use super::names::RouteName;
 use super::time::{CLOCK_TOLERANCE, Timestamp};
@@ -99,6 +100,9 @@ pub struct Contender {
     pub chain: WorkItemId,
     /// The chains from which it descends.
     pub ancestors: Vec<WorkItemId>,
+    /// Its connections. The runs of two accounts share a lane if the name `default` has passed between them, or if
+    /// the tenant owns them.
+    pub accounts: AccountStamp,
     /// The route or flow with which its chain began.
     pub flow: RouteName,
     /// Its pending rules, or [`SourceRules::NONE`].
@@ -216,7 +220,20 @@ impl Contender {
     /// ancestor, whose cancellation would reach this run too.
     fn competes_with(&self, earlier: &Self) -> bool {
         let may_join = self.rules.collect.is_some() && earlier.rules.collect.is_some();
-        !may_join && self.flow == earlier.flow && !self.ancestors.contains(&earlier.chain)
+        let is_ancestor = self.ancestors.contains(&earlier.chain);
+        !may_join && !is_ancestor && self.flow == earlier.flow && !self.is_separated_by_account(earlier)
+    }
+
+    /// Returns `true` if this run only waits for `earlier`, because that belongs to another account.
+    ///
+    /// No run is skipped for one that is bound to another account, which cannot do its work. `replace` spares only a
+    /// run that another connection owns, which ends with that connection unless the new grant is refused. Nothing would
+    /// end a run of the tenant.
+    fn is_separated_by_account(&self, earlier: &Self) -> bool {
+        match self.rules.when_running {
+            WhenRunning::Skip => self.accounts.has_other_account_than(&earlier.accounts),
+            WhenRunning::Wait | WhenRunning::Replace => self.accounts.has_other_owner_than(&earlier.accounts),
+        }
     }
 }
 
@@ -285,6 +302,7 @@ mod tests {
         Contender {
             chain: WorkItemId::from_bytes([id; 16]),
             ancestors: Vec::new(),
+            accounts: AccountStamp::default(),
             flow: "job".parse().unwrap(),
             rules: SourceRules::new(collect, when_running),
             is_new: when_running.is_some(),

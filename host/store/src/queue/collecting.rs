@@ -148,25 +148,13 @@ impl LockedRun {
             && (&other.flow, &other.scope, &other.accounts) == (&self.flow, &self.scope, &self.accounts)
     }
 
-    /// Returns `true` if the two runs are of different accounts at one app. They can share a lane while the name
-    /// `default` passes from one to the other, and the work of one of them is then about to end.
-    fn has_other_account_than(&self, other: &Self) -> bool {
-        let owners = self.accounts.owner.as_ref().zip(other.accounts.owner.as_ref());
-        owners.is_some_and(|(own, other)| {
-            own.connection.number != other.connection.number && own.connection.app == other.connection.app
-        })
-    }
-
     /// Returns `None` for a timer's run, and for a failed one that blocks the lane.
-    fn contender(&self, is_new: bool, lane: &[Self]) -> Option<Contender> {
+    fn contender(&self, is_new: bool) -> Option<Contender> {
         let takes_part = self.scope.work_type == WorkType::ConnectorEvent && !self.state.is_terminal();
         let flow = self.flow.clone().filter(|_| takes_part)?;
-        let mut ancestors = self.ancestry.as_ref().map_or(&[][..], Ancestry::chains).to_vec();
-        if is_new {
-            // It only waits for the runs of another account, as it does for its ancestors.
-            ancestors.extend(lane.iter().filter(|run| self.has_other_account_than(run)).map(|run| run.chain));
-        }
-        Some(Contender { chain: self.chain, ancestors, flow, rules: self.rules, is_new })
+        let ancestors = self.ancestry.as_ref().map_or(&[][..], Ancestry::chains).to_vec();
+        let accounts = self.accounts.clone();
+        Some(Contender { chain: self.chain, ancestors, accounts, flow, rules: self.rules, is_new })
     }
 
     /// Returns the write that ends this run, which has not started, in favour of `other`.
@@ -275,8 +263,7 @@ pub(crate) async fn settle(tx: &mut Transaction<'_>, now: Timestamp) -> Result<V
     let mut departed = BTreeMap::new();
     let mut cancelled = Vec::new();
     for lane in lanes.values() {
-        let contenders =
-            lane.iter().filter_map(|run| Some((run, run.contender(arrivals.contains_key(&run.ordinal), lane)?)));
+        let contenders = lane.iter().filter_map(|run| Some((run, run.contender(arrivals.contains_key(&run.ordinal))?)));
         let (runs, contenders): (Vec<&LockedRun>, Vec<Contender>) = contenders.unzip();
         for Displacement { run, fate, by } in resolve(&contenders) {
             let run = runs[run];
