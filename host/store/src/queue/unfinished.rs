@@ -107,7 +107,8 @@ row_struct! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
     All,
-    /// Leaves out those that wait for steps, which have all started.
+    /// Leaves out the waiting runs. Those that wait for steps have all started, and no index tells them from those that
+    /// gather events, which move when they are claimed.
     Queued,
 }
 
