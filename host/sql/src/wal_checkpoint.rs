@@ -241,6 +241,8 @@ mod tests {
     use forebay_platform::env::wakeups::Sleeper;
 
     use super::*;
+    use crate::file_writer::FileWriter;
+    use crate::schema::FileConnection;
 
     #[tokio::test(start_paused = true)]
     async fn enough_writing_wakes_the_task() {
@@ -253,5 +255,48 @@ mod tests {
         assert!(!task.is_woken());
         checkpointer.record_write(0, 1);
         assert!(task.is_woken());
+    }
+
+    /// A read spans each commit and its checkpoint, so the task never catches up, and only the restarts that it asks for
+    /// bound the WAL. The loop stands in for the store's writer.
+    #[tokio::test]
+    async fn wal_stays_bounded_although_the_task_never_catches_up() {
+        // The limits count frames, so small pages reach them with little I/O.
+        const PAGE_BYTES: u32 = 512;
+        const FRAME_HEADER_BYTES: u32 = 24;
+        // About 400 frames, which is below `RESTART_REMAINING_MAX`.
+        const WRITE: &str = "UPDATE t SET body = randomblob(200000)";
+        const COMMITS: u32 = 16;
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("test.sqlite");
+        let options = schema::writer_options(&path).create_if_missing(true).page_size(PAGE_BYTES);
+        let mut writer = FileWriter::new(FileConnection(options.connect().await.unwrap())).await.unwrap();
+        writer.connection().execute_raw("CREATE TABLE t AS SELECT x'' AS body").await.unwrap();
+        let mut reader = schema::options(&path).connect().await.unwrap();
+        let truncator = Arc::new(Truncator::new(path.clone(), SyncFailure::default()));
+        let mut checkpointer = start(Arc::clone(&truncator), Alarm::default());
+
+        let mut restarts = 0;
+        for _ in 0..COMMITS {
+            if checkpointer.take_restart() {
+                writer.connection().execute_raw("PRAGMA wal_checkpoint(PASSIVE)").await.unwrap();
+                restarts += 1;
+            }
+            sqlx::raw_sql("BEGIN; SELECT count(*) FROM t").execute(&mut reader).await.unwrap();
+            writer.connection().execute_raw(WRITE).await.unwrap();
+            checkpointer.record_write(0, CHECKPOINT_BYTES);
+            // The task takes `running` as soon as it is polled, and holds it until its checkpoint has ended.
+            tokio::task::yield_now().await;
+            drop(truncator.running.lock().await);
+            sqlx::raw_sql("COMMIT").execute(&mut reader).await.unwrap();
+        }
+        checkpointer.stop().await;
+
+        // A restart does not shrink a file of this size, so this is the greatest length that the WAL has had.
+        let bytes = std::fs::metadata(schema::wal_path(&path)).unwrap().len();
+        let frames = i64::try_from(bytes).unwrap() / i64::from(PAGE_BYTES + FRAME_HEADER_BYTES);
+        assert!(frames <= RESTART_FRAMES_MIN + RESTART_REMAINING_MAX, "the WAL has grown to {frames} frames");
+        assert_eq!(restarts, 2, "the writer should be asked once for every `RESTART_FRAMES_MIN` frames");
     }
 }
