@@ -67,3 +67,22 @@ test("only the start of a URL's path marks it as a link through the host", async
   const expected = ["DELETE", "GET", "GET", "GET"].map((method) => `${method} /admin/direct/acme/drive/${file}`);
   assert.deepEqual(lines(), expected);
 });
+
+test("the fetch for a vendor's client sends a body with the options that forbid a stream", async (t) => {
+  for (const options of [{ keepalive: true }, { mode: "no-cors" }]) {
+    await t.test(JSON.stringify(options), async (t) => {
+      const { url, lines, requests } = await scripted(t, [relayed(200), relayed(200)]);
+      const fetch = new Forebay({ url, token: "secret" }).fetchFor("acme", "github");
+      const post = { method: "POST", body: "2", headers: { accept: "text/x" }, redirect: "manual" };
+      await fetch(new Request("https://api.example/a", { ...post, ...options }));
+      await fetch(new Request("https://api.example/a", post), options);
+      const aborted = new Request("https://api.example/a", { ...post, ...options, signal: AbortSignal.abort() });
+      await assert.rejects(fetch(aborted), { name: "AbortError" });
+      assert.deepEqual(lines(), Array(2).fill("POST /direct/acme/github/https://api.example/a"));
+      for (const { body, headers } of requests) {
+        const sent = [body, headers.accept, headers.authorization, headers["forebay-redirect"]];
+        assert.deepEqual(sent, [2, "text/x", "Bearer secret", "manual"]);
+      }
+    });
+  }
+});
