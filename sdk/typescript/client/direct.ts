@@ -47,7 +47,7 @@ export class DirectCaller {
 
   /** Returns the host's errors as responses too. A vendor's client would retry an exception as a network error. */
   async fetch(input: RequestInfo | URL, init: RequestInit = {}): Promise<Response> {
-    const given = input instanceof Request ? new Request(input, init) : init;
+    const given = input instanceof Request ? await toInit(new Request(input, init)) : init;
     const request = this.#build(input instanceof Request ? input.url : input, given);
     return checkRedirect(await this.#transport.fetch(request), given.redirect);
   }
@@ -80,6 +80,15 @@ export class DirectCaller {
     }
     return url;
   }
+}
+
+/** Returns the options that repeat `request` at another URL. */
+async function toInit(request: Request): Promise<RequestInit | Request> {
+  // A request exposes its body only as a stream, which these two options forbid.
+  if (!request.body || !(request.keepalive || request.mode === "no-cors")) return request;
+  const { method, headers, signal, redirect, keepalive, mode, cache, credentials, integrity } = request;
+  const body = await request.arrayBuffer();
+  return { method, headers, body, signal, redirect, keepalive, mode, cache, credentials, integrity };
 }
 
 /** Returns the body of an error, or nothing if that breaks off. The headers still say what has happened. */
