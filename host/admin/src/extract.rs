@@ -309,11 +309,14 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
         let body = read_json(request.into_body(), PAYLOAD_REQUEST_BYTES_MAX).await?;
         // JSON Schema counts `5.0` as an integer and serde does not, so a failure is retried with such numbers
         // converted.
-        let parsed = serde_json::from_slice(&body).or_else(|error| {
-            let mut value: Value = serde_json::from_slice(&body)?;
-            if convert_whole_floats(&mut value) { serde_json::from_value(value) } else { Err(error) }
-        });
-        parsed.map(Self).map_err(|error| ApiError::malformed_body(&body, error))
+        parse_json(&body).map(Self).or_else(|error| {
+            let mut value: Value = parse_json(&body)?;
+            if convert_whole_floats(&mut value) {
+                parse_json(value.to_string().as_bytes()).map(Self)
+            } else {
+                Err(error)
+            }
+        })
     }
 }
 
@@ -322,6 +325,15 @@ impl<T: JsonContent> Describe for JsonBody<T> {
         operation.body = Some(T::content());
         operation.errors.push(codes::TOO_LARGE);
     }
+}
+
+/// Parses a JSON request body. An error names the key whose value is wrong.
+pub(crate) fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
+    let mut deserializer = serde_json::Deserializer::from_slice(json);
+    let parsed = serde_path_to_error::deserialize(&mut deserializer);
+    let value = parsed.map_err(|error| ApiError::malformed_body(json, error))?;
+    deserializer.end().map_err(|error| ApiError::malformed_body(json, error))?;
+    Ok(value)
 }
 
 /// Buffers a JSON request body, and converts it with [`to_utf8`].

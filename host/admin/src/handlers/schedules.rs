@@ -95,7 +95,7 @@ async fn modify(
     Path(tenant): Path<TenantName, 1>,
     JsonBody(mut update): JsonBody<api::ScheduleUpdate>,
 ) -> Reply<api::TenantSchedule> {
-    update.cron = update.cron.map(|cron| Vec::from_iter(cron.split_whitespace()).join(" "));
+    update.cron = update.cron.as_deref().map(normalize_cron).transpose()?;
     let services = deps.synced_services().await?;
     let manifest = find_manifest(&services, &pack, &tenant)?;
     let name = update.name.clone();
@@ -137,6 +137,16 @@ pub(super) fn check_offered(caller: &Caller, manifest: &Manifest, schedule: &Sch
     )))
 }
 
+/// Separates the fields by single spaces. Refuses a blank expression, since only an empty one removes the override.
+fn normalize_cron(cron: &str) -> Result<String, ApiError> {
+    let fields = Vec::from_iter(cron.split_whitespace());
+    if fields.is_empty() && !cron.is_empty() {
+        let message = "`cron` is blank: give it five fields, or make it empty to remove it";
+        return Err(ApiError::Unprocessable(message.to_owned()));
+    }
+    Ok(fields.join(" "))
+}
+
 /// Validates the timing of an update, and returns the period or the cron expression that it sets, the latter in UTC.
 fn requested_cadence(update: &api::ScheduleUpdate) -> Result<Option<Cadence>, ApiError> {
     let refuse = |message: String| Err(ApiError::Unprocessable(message));
@@ -154,15 +164,8 @@ fn requested_cadence(update: &api::ScheduleUpdate) -> Result<Option<Cadence>, Ap
         }
         (0, cron) => match check_cron(cron) {
             Ok(()) => Ok(Some(Cadence::Cron { expression: cron.to_owned(), time_zone: "UTC".to_owned() })),
-            // The parser's own message would offer the seconds and years that only a manifest may have.
-            Err(CadenceError::Malformed(_)) if cron.split(' ').count() < CRON_FIELDS_MAX => {
-                refuse(format!("`cron` is invalid: expected five fields: {CRON_FIELDS}"))
-            }
-            Err(CadenceError::Malformed(cause)) => {
-                let cause = cause.to_string();
-                let cause = cause.trim_start_matches("Component error: ").trim_end_matches('.');
-                refuse(format!("`cron` is invalid: {cause}. Its fields are {CRON_FIELDS}"))
-            }
+            // The error's own message would offer the seconds and years that only a manifest may have.
+            Err(CadenceError::FieldCount) => refuse(format!("`cron` is invalid: expected five fields: {CRON_FIELDS}")),
             Err(error) => refuse(format!("`cron` {error}")),
         },
         (_, _) => refuse("`cron` cannot be combined with `every_seconds`".to_owned()),

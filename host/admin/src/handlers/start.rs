@@ -37,7 +37,7 @@ use crate::audit::AuditDetails;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, Query, WaitTime, reject_non_object};
+use crate::extract::{Deps, Query, WaitTime, parse_json, reject_non_object};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::scope::{Caller, Role, Scope};
 use crate::tenant_rights::{TENANT_KEY_PREFIX, scoped_key};
@@ -406,7 +406,7 @@ impl Parser {
 
 fn parse_object<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
     reject_non_object(json)?;
-    serde_json::from_slice(json).map_err(|error| ApiError::malformed_body(json, error))
+    parse_json(json)
 }
 
 fn json_bytes(value: Option<Box<RawValue>>) -> Bytes {
@@ -495,12 +495,12 @@ mod tests {
             422 `source_key` must have 1 to 512 bytes
             422 idempotency key must contain only visible ASCII characters
             422 `when_running` needs a source key, which says what belongs together: add one
-            400 malformed request body: missing field `max_wait_ms` at line 1 column 13
+            400 malformed request body: collect: missing field `max_wait_ms` at line 1 column 13
             422 `collect.max_wait_ms` must be from 1 ms to seven days
             422 the name `callback` is reserved: send a request to the run's callback URL instead
             422 `key` must have at most 512 bytes
             413 the signal exceeds 1024 bytes: send less, or raise the pack's `limits.response_kib`
-            400 malformed request body: unknown field `tenant`, expected one of `pack`, `name`, `key`, `connection`, `run`, `step`, `body`, `idempotency_key` at line 1 column 9
+            400 malformed request body: tenant: unknown field `tenant`, expected one of `pack`, `name`, `key`, `connection`, `run`, `step`, `body`, `idempotency_key` at line 1 column 9
         "#]]
         .assert_eq(&errors);
     }

@@ -91,11 +91,11 @@ async fn invalid_requests_return_descriptive_errors() {
         400 {"error":{"code":"invalid","message":"duplicate parameter `limit`"}}
         400 {"error":{"code":"invalid","message":"the request body is empty: send a JSON object"}}
         422 {"error":{"code":"unprocessable","message":"specify exactly one of `due_at` and `delay_ms`"}}
-        400 {"error":{"code":"invalid","message":"malformed request body: must be an RFC 3339 time, like 2030-01-31T08:00:00Z at line 1 column 21"}}
+        400 {"error":{"code":"invalid","message":"malformed request body: due_at: must be an RFC 3339 time, like 2030-01-31T08:00:00Z at line 1 column 21"}}
         422 {"error":{"code":"unprocessable","message":"the time must not be before 1970"}}
-        400 {"error":{"code":"invalid","message":"malformed request body: invalid value: integer `-1`, expected u64 at line 1 column 14"}}
+        400 {"error":{"code":"invalid","message":"malformed request body: delay_ms: invalid value: integer `-1`, expected u64 at line 1 column 14"}}
         422 {"error":{"code":"unprocessable","message":"the time must be less than ten years in the future"}}
-        400 {"error":{"code":"invalid","message":"malformed request body: unknown field `delay`, expected `due_at` or `delay_ms` at line 1 column 8"}}
+        400 {"error":{"code":"invalid","message":"malformed request body: delay: unknown field `delay`, expected `due_at` or `delay_ms` at line 1 column 8"}}
     "#]].assert_eq(&responses);
 }
 

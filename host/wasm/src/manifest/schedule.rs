@@ -21,6 +21,17 @@ use super::values::{Invalid, Parsed, invalid};
 /// Maximum length of a cron expression, which is parsed again for each tick.
 const CRON_BYTES_MAX: usize = 256;
 
+/// The fields of a cron expression. One with five has neither the first nor the last, and one with six has no year.
+const CRON_FIELDS: [&str; 7] = [
+    "second field (0-59)",
+    "minute field (0-59)",
+    "hour field (0-23)",
+    "day field (1-31)",
+    "month field (1-12 or JAN-DEC)",
+    "weekday field (0-7 or SUN-SAT)",
+    "year field",
+];
+
 /// Number of days with ticks among which [`shortest_period`] looks for the closest two.
 const SAMPLED_DAYS_MAX: usize = 64;
 
@@ -32,9 +43,17 @@ pub enum CadenceError {
     /// The expression is too long.
     #[error("must not exceed {CRON_BYTES_MAX} bytes: use ranges and steps")]
     TooLong,
-    /// The expression is malformed.
-    #[error("is invalid: {0}")]
-    Malformed(CronError),
+    /// The expression has too few or too many fields, and is not a shorthand.
+    #[error("is invalid: expected five to seven fields, or a shorthand such as `@daily`")]
+    FieldCount,
+    /// One field of the expression is malformed.
+    #[error("is invalid in its {field}: `{text}`")]
+    Field {
+        /// The field's name and range.
+        field: &'static str,
+        /// What the expression has there.
+        text: String,
+    },
     /// The expression never ticks.
     #[error("matches no date")]
     NoDate,
@@ -95,8 +114,26 @@ pub fn check_cron(expression: &str) -> Result<(), CadenceError> {
     if expression.len() > CRON_BYTES_MAX {
         return Err(CadenceError::TooLong);
     }
-    let cron = parse_cron(expression).map_err(CadenceError::Malformed)?;
+    let cron = parse_cron(expression).map_err(|_| find_fault(expression))?;
     next_in_utc(&cron, 0).map(drop).ok_or(CadenceError::NoDate)
+}
+
+/// Explains why `expression` cannot be parsed. The parser names no field, so each is tried alone among wildcards.
+fn find_fault(expression: &str) -> CadenceError {
+    let texts = Vec::from_iter(expression.split_whitespace());
+    let fields = match texts.len() {
+        5 => &CRON_FIELDS[1..],
+        6 | 7 => &CRON_FIELDS[..],
+        _ => return CadenceError::FieldCount,
+    };
+    for (index, &text) in texts.iter().enumerate() {
+        let mut alone = vec!["*"; texts.len()];
+        alone[index] = text;
+        if parse_cron(&alone.join(" ")).is_err() {
+            return CadenceError::Field { field: fields[index], text: text.to_owned() };
+        }
+    }
+    CadenceError::FieldCount
 }
 
 /// Checks the name of a time zone.
@@ -245,6 +282,24 @@ mod tests {
                     assert_eq!(before, latest_tick(&cadence, now), "{cadence} at {now}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn malformed_cron_expression_names_its_field() {
+        for (expression, expected) in [
+            ("*/0 * * * *", "is invalid in its minute field (0-59): `*/0`"),
+            ("0 25 * * *", "is invalid in its hour field (0-23): `25`"),
+            ("0 9am * * *", "is invalid in its hour field (0-23): `9am`"),
+            ("0 9 0 * *", "is invalid in its day field (1-31): `0`"),
+            ("0 9 * MON *", "is invalid in its month field (1-12 or JAN-DEC): `MON`"),
+            ("0 9 * * MONDAY", "is invalid in its weekday field (0-7 or SUN-SAT): `MONDAY`"),
+            ("60 0 9 * * *", "is invalid in its second field (0-59): `60`"),
+            ("0 0 9 * * * x", "is invalid in its year field: `x`"),
+            ("", "is invalid: expected five to seven fields, or a shorthand such as `@daily`"),
+            ("@reboot", "is invalid: expected five to seven fields, or a shorthand such as `@daily`"),
+        ] {
+            assert_eq!(check_cron(expression).unwrap_err().to_string(), expected, "{expression}");
         }
     }
 

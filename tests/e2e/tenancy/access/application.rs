@@ -26,7 +26,11 @@ async fn application_times_the_schedules_that_a_pack_offers() -> anyhow::Result<
 
     for (client, status, mut body, reason) in [
         (&app, 422, json!({"cron": "daily"}), "`cron` is invalid"),
-        (&app, 422, json!({"cron": "0 25 * * *"}), "`cron` is invalid"),
+        (&app, 422, json!({"cron": "0 25 * * *"}), "`cron` is invalid in its hour field"),
+        (&app, 400, json!({"every_seconds": -1}), "every_seconds: invalid value"),
+        (&app, 400, json!({"cron": 5}), "cron: invalid type"),
+        (&app, 422, json!({"cron": " \t"}), "`cron` is blank"),
+        (&app, 422, json!({"time_zone": " "}), "`time_zone` must be an IANA name"),
         (&app, 422, json!({"cron": "0 0 30 2 *"}), "matches no date"),
         (&app, 422, json!({"cron": "* * * * * *"}), "five fields"),
         (&app, 422, json!({"cron": format!("{}1 * * * *", "1,".repeat(200))}), "256 bytes"),
@@ -49,7 +53,7 @@ async fn application_times_the_schedules_that_a_pack_offers() -> anyhow::Result<
     assert!(app.get("runs?tenant=acme").await.to_string().contains(id(&run)));
 
     let (code, table) = root.cli("pack schedule scripted digest --tenant acme --cron @weekly --time-zone CET");
-    assert!(code == 0 && table.contains("@weekly in CET"), "{table}");
+    assert!(code == 0 && table.contains("@weekly in CET") && table.contains("operator"), "{table}");
     app.expect(403, change, json!({"name": "digest", "time_zone": ""})).await;
     let (code, table) = root.cli("pack schedule scripted digest --tenant acme --cron= --time-zone=");
     assert!(code == 0 && table.contains("0 9 * * MON-FRI in UTC"), "{table}");
@@ -67,7 +71,7 @@ async fn refused_change_of_a_schedule_names_its_cause() -> anyhow::Result<()> {
 
     for (client, status, cron, reason) in [
         (&sender, 403, "@daily", "lacks the role `operate` or `connect`"),
-        (&app, 422, "0 25 * * *", "out of bounds"),
+        (&app, 422, "0 25 * * *", "hour field (0-23): `25`"),
         (&app, 422, "0 9 * *", "expected five fields"),
     ] {
         let body = json!({"name": "digest", "cron": cron});
