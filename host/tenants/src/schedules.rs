@@ -115,6 +115,17 @@ impl ScheduleOverride {
         self.set_by_operator = self.is_timing_fixed.then_some(OperatorTiming { cadence, time_zone });
     }
 
+    /// Returns the keys whose values fix the timing, as text for an error.
+    fn operator_keys(&self) -> String {
+        let set = self.operator_timing();
+        let cadence = if self.cron.is_some() { "`cron`" } else { "`every_seconds`" };
+        match (set.cadence, set.time_zone) {
+            (true, true) => format!("{cadence} and `time_zone`"),
+            (true, false) => cadence.to_owned(),
+            (false, _) => "`time_zone`".to_owned(),
+        }
+    }
+
     fn remove_time_zone(&mut self) {
         self.time_zone = None;
         self.update_lock(self.operator_timing());
@@ -143,7 +154,7 @@ impl ScheduleOverride {
             return Ok(());
         }
         if self.is_timing_fixed && !is_operator {
-            return Err(set_by_operator("set when the schedule ticks"));
+            return Err(set_by_operator(&format!("set {}, which fixes the timing", self.operator_keys())));
         }
         // 0 or an empty text removes a key, so that the manifest applies again.
         let every_seconds = update.every_seconds.map(|seconds| (seconds > 0).then_some(seconds));

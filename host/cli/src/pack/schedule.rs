@@ -68,13 +68,18 @@ pub(super) async fn run(
 
 fn schedule_table(schedules: &[TenantSchedule]) -> String {
     let mut table = Table::new(["SCHEDULE", "APP", "STATE", "CADENCE", "FROM", "NEXT"]);
-    for TenantSchedule { name, app, connection, state, cadence, every_seconds, cron, time_zone, next_at, .. } in
-        schedules
-    {
+    for schedule in schedules {
+        let TenantSchedule { name, app, connection, state, cadence, every_seconds, cron, time_zone, next_at, .. } =
+            schedule;
         // A connection's ID begins with its app.
         let app = connection.as_ref().map_or_else(|| display_or(app, NONE), ToString::to_string);
-        let source =
-            if every_seconds.is_some() || cron.is_some() || time_zone.is_some() { "tenant" } else { "manifest" };
+        let source = if schedule.operator_keys.iter().any(|key| ScheduleUpdate::TIMING_KEYS.contains(&key.as_str())) {
+            "operator"
+        } else if every_seconds.is_some() || cron.is_some() || time_zone.is_some() {
+            "tenant"
+        } else {
+            "manifest"
+        };
         table.row([&name, &app, &state, &cadence, &source, &display_or(next_at, NONE)]);
     }
     table.render()

@@ -277,3 +277,21 @@ async fn timing_is_fixed_while_anything_that_an_operator_has_set_remains() {
         assert_eq!(!host.describe(connection).operator_keys.is_empty(), is_fixed, "{connection:?} {update}");
     }
 }
+
+#[tokio::test]
+async fn refusal_names_the_keys_that_an_operator_has_set() {
+    let host = Host::start().await;
+    host.patch(None, json!({"cron": "@daily"}), Author::Tenant).await.unwrap();
+    for (update, keys) in [
+        (json!({"time_zone": "CET"}), "`time_zone`"),
+        (json!({"cron": "@weekly"}), "`cron` and `time_zone`"),
+        (json!({"every_seconds": 9_000}), "`every_seconds`"),
+    ] {
+        host.patch(None, update, OPERATOR).await.unwrap();
+        for connection in [None, Some("crm.2")] {
+            let refusal = host.patch(connection, json!({"cron": "@monthly"}), Author::Tenant).await;
+            let expected = format!("an operator has set {keys}, which fixes the timing: ask one to change that");
+            assert!(matches!(&refusal, Err(TenantError::Forbidden(message)) if *message == expected), "{refusal:?}");
+        }
+    }
+}
