@@ -43,7 +43,7 @@ const ROW_BYTES: usize = 8 * 1024;
 /// Minimum WAL length for a restart, in frames of about 8 KiB.
 const RESTART_FRAMES_MIN: i64 = 2_048;
 
-/// Maximum number of frames left for the writer to copy in a normal restart.
+/// Most frames that a checkpoint may leave for a normal restart. The writer also copies those committed since it began.
 const RESTART_REMAINING_MAX: i64 = 512;
 
 /// WAL length at which a restart is forced, however long it stalls the writer.
