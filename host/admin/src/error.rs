@@ -236,9 +236,12 @@ pub(crate) async fn method_not_allowed() -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use serde_json::json;
 
     use super::*;
+    use crate::extract::parse_json;
 
     #[test]
     fn rejected_values_are_not_quoted() {
@@ -251,10 +254,22 @@ mod tests {
             (json!({"type": "bearer", "tokne": ""}), "unknown field `tokne`, expected"),
         ] {
             let Err(error) = serde_json::from_value::<forebay_api::CredentialSpec>(body) else { panic!("{expected}") };
-            for kind in [ApiError::Invalid, ApiError::Unprocessable] {
+            for kind in [ApiError::Invalid, ApiError::Unprocessable, |reason| TenantError::Invalid(reason).into()] {
                 let message = kind(error.to_string()).detail().message;
                 assert!(message.starts_with(expected) && !message.contains("hunter"), "{message}");
             }
+        }
+    }
+
+    #[test]
+    fn key_of_a_rejected_value_is_named_unless_it_may_be_a_secret() {
+        for (body, expected) in [
+            (json!({"collect": {"max_wait_ms": "5"}}), "collect.max_wait_ms: invalid type: string, expected u64"),
+            (json!({"collect": {"whsec_hunter2": "5"}}), "invalid type: string, expected u64"),
+        ] {
+            let parsed = parse_json::<BTreeMap<String, BTreeMap<String, u64>>>(body.to_string().as_bytes());
+            let message = parsed.unwrap_err().detail().message;
+            assert!(message.starts_with(&format!("malformed request body: {expected}")), "{message}");
         }
     }
 }
