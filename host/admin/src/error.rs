@@ -150,7 +150,9 @@ impl ApiError {
     /// Returns the error's JSON form.
     pub(crate) fn detail(&self) -> ErrorDetail {
         let mut message = match self {
-            ApiError::Invalid(reason) | ApiError::Unprocessable(reason) => without_rejected_value(reason),
+            ApiError::Invalid(reason)
+            | ApiError::Unprocessable(reason)
+            | ApiError::Tenant(TenantError::Invalid(reason)) => without_rejected_value(reason),
             _ => self.to_string(),
         };
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
