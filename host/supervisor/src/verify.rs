@@ -31,9 +31,9 @@ enum Unverifiable {
     NotDone(RunStatus),
     #[error("the run was cancelled before its flow returned an output")]
     Cancelled,
-    /// The flow never ran: a later event made this one obsolete, or an external program that the pack is replacing has
+    /// The flow never ran: another run took the event's place, or an external program that the pack is replacing has
     /// processed it.
-    #[error("no output digest was recorded: the event was superseded, or a legacy worker ran it")]
+    #[error("no output digest was recorded: the event was superseded, collected or skipped, or a legacy worker ran it")]
     NoDigest,
     /// The data that the host fetched for the flow before it began was not kept, so the flow cannot get the same input.
     #[error("the run's {count} reads were too large to record ({bytes} bytes)")]
