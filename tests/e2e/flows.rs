@@ -56,22 +56,14 @@ use tokio::process::Command;
 
 const API_SETTINGS: &str = "retry_initial_ms = 20\nretry_max_ms = 50\nattempts_max = 4\nidempotency_header = 'x-key'";
 
-/// Runs a test with one host on SQLite, and with two on each family of servers. See [`TestEnv::start_hosts`].
+/// Runs a test with one host on SQLite, and with two on each family of servers. See [`TestEnv::start_hosts`]. CI runs
+/// only SQLite.
 macro_rules! one_and_two_hosts {
-    ($($test:tt)*) => {
-        forebay_testkit::on_backends! { [on_sqlite Sqlite, on_mariadb MariaDb, on_postgres Postgres] $($test)* }
-    };
-}
-use one_and_two_hosts;
-
-/// Like [`one_and_two_hosts`], but leaves the servers to `make test-all`. This suits a rule that each host applies by
-/// itself, or whose statements another test runs on a server.
-macro_rules! one_host_in_ci {
     ($($test:tt)*) => {
         forebay_testkit::on_backends! { [on_sqlite Sqlite; extended: on_mariadb MariaDb, on_postgres Postgres] $($test)* }
     };
 }
-use one_host_in_ci;
+use one_and_two_hosts;
 
 /// Like [`one_and_two_hosts`], but CI runs only PostgreSQL. This suits a scenario to which SQLite adds nothing that
 /// other tests do not see.

@@ -61,7 +61,7 @@ use self::scenario::Scenario;
 use crate::check::{ANSWERED_WRITES, KEPT_KEYS};
 use crate::history::{FaultKind, Feature, now};
 
-/// Number of ordinary seeds in `make check`.
+/// Number of ordinary seeds in `make test-all`.
 const SEEDS: usize = 4;
 /// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
 const REWINDS_MAX: usize = 12;
@@ -112,7 +112,7 @@ async fn command() -> anyhow::Result<()> {
     Ok(())
 }
 
-mod slow {
+mod extended {
     use super::*;
 
     #[test]

@@ -726,7 +726,7 @@ async fn two_accounts_with_equal_keys_and_timers_do_not_touch_each_other() -> an
 }
 
 /// A signal from a connection's route or run is never given to a run of another account at the same app.
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn signals_stay_with_their_account() -> anyhow::Result<()> {
     let host = Host::start("{/id}".into()).await?;

@@ -82,7 +82,7 @@ impl Adapter {
     }
 }
 
-/// Makes a cell of a rule for each [`Adapter`]. CI omits MySQL itself and PgBouncer, which need no adapter of their own.
+/// Makes a cell of a rule for each [`Adapter`].
 macro_rules! all_adapters {
     ($(#[$doc:meta])* async fn $rule:ident $($rest:tt)*) => {
         $(#[$doc])*

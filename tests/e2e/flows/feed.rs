@@ -61,7 +61,7 @@ impl Reader {
     }
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn feed_has_each_change_and_a_sweep_spares_what_was_written() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;

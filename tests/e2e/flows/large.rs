@@ -50,7 +50,7 @@ async fn relay(env: &TestEnv, body: &Bytes) -> anyhow::Result<Vec<Bytes>> {
 mod slow {
     use super::*;
 
-    #[apply(one_host_in_ci)]
+    #[apply(one_and_two_hosts)]
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn bodies_beyond_a_row_are_sent_whole() -> anyhow::Result<()> {

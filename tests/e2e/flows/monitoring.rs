@@ -35,7 +35,7 @@ impl TestEnv {
     }
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "ordering = 'exact'\nin_flight_messages = 2").await?;
@@ -66,7 +66,7 @@ async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Res
     env.await_sum("forebay_timeline_applied_lag", "", 0).await
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ages_of_retries_and_uncertainty_last_from_the_first_attempt_to_the_end() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;
@@ -223,7 +223,7 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
 }
 
 /// `make campaign NAME=envelope` certifies the real envelope, on a release build.
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn certify_reaches_the_worst_case_and_leaves_a_used_database_alone() -> anyhow::Result<()> {
     let url = (Backend::current() != Backend::Sqlite).then(|| Backend::current().create_database());
@@ -271,7 +271,7 @@ async fn any_host_says_which_other_lacks_a_destination_or_is_full() -> anyhow::R
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn stage_timing_covers_a_later_segment_on_every_path() -> anyhow::Result<()> {
     for (residency, budget) in [(Residency::Always, false), (Residency::Always, true), (Residency::Never, false)] {

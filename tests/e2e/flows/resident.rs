@@ -27,7 +27,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call, one_host_in_ci, only_server_in_ci};
+use super::{TestEnv, call, one_and_two_hosts, only_server_in_ci};
 use crate::support::harness::{Harness, event_ids};
 use crate::support::{paths, wait};
 

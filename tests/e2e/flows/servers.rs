@@ -266,7 +266,7 @@ async fn origin_that_hangs_leaves_half_of_the_lane() -> anyhow::Result<()> {
     fill_lane_with_one_origin(8, "in_flight_messages = 8").await
 }
 
-/// In CI, the lane has a small configured limit.
+/// In the other tests, the lane has a small configured limit.
 mod extended {
     use super::*;
 

@@ -335,7 +335,7 @@ async fn console_lists_runs_with_their_tenants_whole_names(browser: &Browser, en
     Ok(())
 }
 
-/// CI has a shorter run, on SQLite.
+/// The other tests have a shorter run, on SQLite.
 mod extended {
     use super::*;
 

@@ -64,7 +64,7 @@ impl TestEnv {
 
 /// Queue classes also apply to outbound requests. The unordered steps and messages of bulk runs have their own
 /// Destination Lane, beside the lane of other unordered work.
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -> anyhow::Result<()> {
     const LIMIT: usize = 2;
@@ -88,7 +88,7 @@ async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -
 /// A long run cannot keep a new run or a message out of an unordered lane. Such a lane serves steps by the seniority of
 /// their runs, and other messages by their due time. A message or a new run's first step therefore waits for each run
 /// ahead of it at most until that run loses its seniority.
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_run_and_message_get_in_within_one_turn_of_each_long_run() -> anyhow::Result<()> {
     const LONG_RUNS: usize = 3;

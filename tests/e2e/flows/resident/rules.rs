@@ -77,7 +77,7 @@ async fn request_that_was_sent_is_known_after_a_crash() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_limit_on_messages_covers_all_hosts() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("in_flight_messages = 3", &[]).await?;
@@ -189,7 +189,7 @@ async fn rate_limit_covers_all_hosts() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_steps_open_the_circuit_of_each_host() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("", &[]).await?;
@@ -201,7 +201,7 @@ async fn failing_steps_open_the_circuit_of_each_host() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn gate_and_hold_stop_the_loops_of_all_hosts() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("", &[]).await?;
@@ -231,7 +231,7 @@ async fn gate_and_hold_stop_the_loops_of_all_hosts() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_with_a_slow_api_holds_its_weighted_share_of_each_host() -> anyhow::Result<()> {
     // Each request has a connection, and memory for its response. A tenant may hold three times what remains free,
@@ -258,7 +258,7 @@ async fn tenant_with_a_slow_api_holds_its_weighted_share_of_each_host() -> anyho
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ordered_lane_keeps_its_order_beside_steps() -> anyhow::Result<()> {
     const MESSAGES: usize = 20;

@@ -250,7 +250,7 @@ async fn old_generations_and_a_removed_pack_leave_nothing() -> anyhow::Result<()
 }
 
 /// A generation is loaded when it has work, and unloaded when it has none, even if runs are sleeping on it.
-#[apply(super::super::one_host_in_ci)]
+#[apply(super::super::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn code_is_loaded_only_while_it_has_work() -> anyhow::Result<()> {
     let mut host = Host::start_hosts().await?;

@@ -6,7 +6,7 @@ use forebay_testkit::http;
 use serde_json::{Value, json};
 
 use super::{Host, NEVER_MS, continue_with, id, post, sleep, start, wait};
-use crate::flows::{TestEnv, call, one_host_in_ci};
+use crate::flows::{TestEnv, call, one_and_two_hosts};
 use crate::support::wait::until;
 
 impl Host {
@@ -15,7 +15,7 @@ impl Host {
     }
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn family_that_multiplies_is_bounded_and_ends_by_force() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -77,7 +77,7 @@ async fn cancelled_flow_that_catches_every_error_ends() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -95,7 +95,7 @@ async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<(
     host.waiting(&bystander, "sleep").await.map(drop)
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_a_forced_cancellation_has_aborted_is_not_replayed() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;

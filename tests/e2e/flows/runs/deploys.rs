@@ -7,7 +7,7 @@ use forebay_testkit::apply;
 use serde_json::{Value, json};
 
 use super::{Host, NEVER_MS, continue_with, id, post, sleep, start, time, wait, wait_at_most};
-use crate::flows::{call, one_host_in_ci, only_server_in_ci, timer};
+use crate::flows::{call, one_and_two_hosts, only_server_in_ci, timer};
 use crate::support::wait::until;
 
 /// A chain whose runs each make one write, without a pause.
@@ -23,7 +23,7 @@ impl Host {
     }
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_chains_get_a_fix_without_a_drain() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -83,7 +83,7 @@ async fn run_that_continues_during_its_check_is_not_reported_as_staying() -> any
     drain_polling_chains(2).await
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_moves_queued_events_and_timers() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -170,7 +170,7 @@ async fn drained_run_repeats_its_read_and_keeps_its_id_place_and_due_time() -> a
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_run_keeps_its_callback_and_drops_a_read_that_is_stuck() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -192,7 +192,7 @@ async fn drained_run_keeps_its_callback_and_drops_a_read_that_is_stuck() -> anyh
 /// A request that differs from its recorded step only in headers that describe the client or the attempt counts as that
 /// step, and keeps its result and idempotency key. For a drain or a replay, an operator can extend this to requests
 /// that differ in other headers, the query, the body or the API version.
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn client_headers_pin_no_run_and_an_operator_can_accept_other_changes() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -239,7 +239,7 @@ async fn drain_does_not_succeed_while_a_run_is_left() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_does_not_undo_what_time_has_decided() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;

@@ -2,7 +2,7 @@
 //! successors and replays, and to the reason why the run waits.
 
 use super::*;
-use crate::flows::{API_SETTINGS, HeaderMap, Reply, StatusCode, call_sink, one_and_two_hosts, one_host_in_ci};
+use crate::flows::{API_SETTINGS, HeaderMap, Reply, StatusCode, call_sink, one_and_two_hosts};
 use crate::support::harness::edit_config;
 
 impl Host {
@@ -90,7 +90,7 @@ async fn run_says_that_the_outcome_of_its_write_is_uncertain() -> anyhow::Result
 }
 
 /// If a run's request needs a connection that is missing or rejected, the run says so and names the app.
-#[apply(one_host_in_ci)]
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn run_says_that_its_connection_is_missing_or_rejected() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;

@@ -15,15 +15,15 @@ fn bad_gateways_at_full_rate(seconds: u16) -> anyhow::Result<()> {
     simulate(Outage { trouble: Trouble::Status(502), seconds: seconds.into(), runs: 1, messages: 0, mails })
 }
 
-/// Work whose own API, credential and tenant are healthy stays within the envelope's bounds through a fault that
-/// concerns only others.
-#[test]
-fn runs_outlast_a_hang() -> anyhow::Result<()> {
-    simulate(Outage { trouble: Trouble::Hang, seconds: 70, runs: 3, messages: 1, mails: 0 })
-}
-
 mod slow {
     use super::*;
+
+    /// Work whose own API, credential and tenant are healthy stays within the envelope's bounds through a fault that
+    /// concerns only others.
+    #[test]
+    fn runs_outlast_a_hang() -> anyhow::Result<()> {
+        simulate(Outage { trouble: Trouble::Hang, seconds: 70, runs: 3, messages: 1, mails: 0 })
+    }
 
     /// After an outage, waiting work is tried again within a tenth of its length or 10 s, whichever is more.
     #[test]
@@ -57,16 +57,16 @@ mod slow {
     fn runs_outlast_cut_responses() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Cut, seconds: 30, runs: 2, messages: 1, mails: 0 })
     }
+}
+
+mod extended {
+    use super::*;
 
     /// With default policies and limits, an outage of up to an hour fails no run.
     #[test]
     fn run_outlasts_a_hang_of_an_hour() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Hang, seconds: 3_600, runs: 1, messages: 0, mails: 0 })
     }
-}
-
-mod extended {
-    use super::*;
 
     #[test]
     fn work_outlasts_an_hour_of_hangs() -> anyhow::Result<()> {
