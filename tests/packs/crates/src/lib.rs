@@ -29,7 +29,7 @@ impl Connector for Crates {
         assert_eq!(chrono::Local::now().to_rfc3339(), "2023-11-14T22:13:20+00:00");
         assert_eq!(chrono::Utc::now().with_timezone(&chrono_tz::Asia::Tokyo).to_rfc3339(), "2023-11-15T07:13:20+09:00");
         assert_eq!(time::OffsetDateTime::now_utc().unix_timestamp(), 1_700_000_000);
-        assert_eq!(jiff::Zoned::now().in_tz("Europe/Berlin")?.hour(), 23);
+        assert_eq!(jiff::ZonedDateTime::now().in_tz("Europe/Berlin")?.hour(), 23);
         assert_eq!(humantime::format_rfc3339(std::time::SystemTime::now()).to_string(), "2023-11-14T22:13:20Z");
         assert_eq!(uuid::Uuid::now_v7().get_timestamp().unwrap().to_unix().0, 1_700_000_000);
         assert_eq!(ulid::Ulid::generate().timestamp_ms(), 1_700_000_000_000);
