@@ -24,6 +24,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(5);
 const COLLECT: Collect = Collect { quiet_ms: Some(2_000), max_wait_ms: 5_000, max_events: Some(4) };
 const COLLECTING: SourceRules = SourceRules { collect: Some(COLLECT), when_running: WhenRunning::Wait };
+const SKIPPING: SourceRules = SourceRules { collect: None, when_running: WhenRunning::Skip };
 const REPLACING: SourceRules = SourceRules { collect: None, when_running: WhenRunning::Replace };
 
 /// Delivers an event for the source `thread`, with `key` as its body.
@@ -275,6 +276,120 @@ async fn new_account_is_not_skipped_for_a_tenants_run_of_the_old_one() {
     let newest = deliver(&fixture, "d", REPLACING).await;
     assert_eq!(show(&fixture, earlier).await.displaced_by, Some(newest));
     fixture.assert_counters_match().await;
+}
+
+/// Delivers an event with `skip`, for `owner` or the tenant.
+async fn deliver_skipping(fixture: &Fixture, owner: Option<&Owner>) -> WorkItemId {
+    let event = fixture.event(&format!("{:?}", fixture.entropy()), Some("thread"), "");
+    let id = event.work_item_id;
+    let webhook = Webhook { owner: owner.cloned(), source_rules: SKIPPING, ..fixture.webhook(vec![event]) };
+    fixture.store.work().enqueue(webhook).await.unwrap();
+    id
+}
+
+/// Returns a run of the tenant that waits for a request, which has selected `named` by the name or ID `given`.
+async fn run_naming(fixture: &Fixture, given: &str, named: &Owner) -> WorkItemId {
+    let run =
+        Execution::claim(fixture, deliver_skipping(fixture, None).await).await.start([Operation::from(request())]);
+    let mut accounts = run.item.accounts.clone();
+    accounts.named.entry(named.connection.app.clone()).or_default().insert(given.to_owned(), named.connection.number);
+    let mut finish = run.suspension();
+    finish.disposition.changes_mut().unwrap().accounts = Some(accounts);
+    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied);
+    run.item.id
+}
+
+async fn assert_next_is_skipped_for(fixture: &Fixture, owner: Option<&Owner>, earlier: WorkItemId) {
+    let run = deliver_skipping(fixture, owner).await;
+    assert_eq!(show(fixture, run).await.displaced_by, Some(earlier));
+}
+
+/// Asserts that the next run waits, and that the one after it is skipped for that one.
+async fn assert_only_next_waits(fixture: &Fixture, owner: Option<&Owner>) {
+    let run = deliver_skipping(fixture, owner).await;
+    assert_eq!(fixture.state(run).await, WorkState::Blocked);
+    assert_next_is_skipped_for(fixture, owner, run).await;
+    fixture.assert_counters_match().await;
+}
+
+#[apply(all_engines)]
+#[tokio::test]
+async fn skip_gives_way_to_a_run_until_the_connection_that_it_named_is_replaced() {
+    let fixture = start().await;
+    fixture.connect("slack", "default", "home").await;
+    let old = fixture.connect("slack", "work", "old").await;
+    let earlier = run_naming(&fixture, "work", &old).await;
+    assert_next_is_skipped_for(&fixture, None, earlier).await;
+    fixture.connect("slack", "further", "further").await;
+    assert_next_is_skipped_for(&fixture, None, earlier).await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    assert_next_is_skipped_for(&fixture, None, earlier).await;
+    fixture.connect("slack", "work", "new").await;
+    assert_only_next_waits(&fixture, None).await;
+}
+
+#[tokio::test]
+async fn skip_waits_for_a_run_whose_only_connection_is_replaced_by_one_of_several() {
+    let fixture = start().await;
+    let old = fixture.connect("slack", "work", "old").await;
+    let earlier = deliver_skipping(&fixture, None).await;
+    fixture.connect("slack", "further", "further").await;
+    assert_next_is_skipped_for(&fixture, None, earlier).await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    fixture.connect("slack", "work", "new").await;
+    assert_only_next_waits(&fixture, None).await;
+}
+
+#[tokio::test]
+async fn skip_waits_for_a_run_that_named_a_deleted_connection() {
+    for (given, is_owned) in [("work", false), ("work", true), ("slack.1", false)] {
+        let fixture = start().await;
+        let old = fixture.connect("slack", "work", "old").await;
+        fixture.connect("slack", "home", "home").await;
+        let earlier = run_naming(&fixture, given, &old).await;
+        assert_next_is_skipped_for(&fixture, None, earlier).await;
+        fixture.transition(&old.connection, Transition::Disconnect).await;
+        fixture.transition(&old.connection, Transition::Delete).await;
+        let owner = if is_owned { Some(fixture.connect("slack", "default", "new").await) } else { None };
+        assert_only_next_waits(&fixture, owner.as_ref()).await;
+    }
+}
+
+/// The connection has not ended, but the name now stands for another account.
+#[tokio::test]
+async fn skip_waits_for_a_run_whose_named_connection_has_returned_under_another_name() {
+    let fixture = start().await;
+    fixture.connect("slack", "default", "home").await;
+    let old = fixture.connect("slack", "work", "old").await;
+    run_naming(&fixture, "work", &old).await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    fixture.connect("slack", "archive", "old").await;
+    fixture.connect("slack", "work", "new").await;
+    assert_only_next_waits(&fixture, None).await;
+}
+
+/// The work of a disconnect flow may use no later grant, even of the same account.
+#[tokio::test]
+async fn skip_waits_for_a_run_that_was_meant_to_disconnect_an_earlier_grant() {
+    let fixture = start().await;
+    let old = fixture.connect("slack", "default", "same").await;
+    deliver_skipping(&fixture, Some(&Owner { is_disconnecting: true, ..old.clone() })).await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    let new = fixture.connect("slack", "default", "same").await;
+    assert_only_next_waits(&fixture, Some(&new)).await;
+}
+
+#[tokio::test]
+async fn skip_applies_between_runs_that_inherit_the_same_replaced_connection() {
+    let fixture = start().await;
+    let old = fixture.connect("slack", "work", "old").await;
+    let parent = Execution::begin(&fixture, None).await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    fixture.connect("slack", "work", "new").await;
+    let Operation::Child(child) = spawn(Some("thread")) else { unreachable!() };
+    let child = Operation::Child(ChildRun { rules: SKIPPING, ..child });
+    let runs = children(&fixture, parent.start([child.clone(), child]).complete("1").await).await;
+    assert_eq!(show(&fixture, runs[1]).await.displaced_by, Some(runs[0]));
 }
 
 #[apply(all_engines)]
