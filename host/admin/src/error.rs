@@ -240,6 +240,8 @@ pub(crate) async fn method_not_allowed() -> ApiError {
 mod tests {
     use std::collections::BTreeMap;
 
+    use forebay_api as api;
+    use serde::de::DeserializeOwned;
     use serde_json::json;
 
     use super::*;
@@ -272,6 +274,51 @@ mod tests {
             let parsed = parse_json::<BTreeMap<String, BTreeMap<String, u64>>>(body.to_string().as_bytes());
             let message = parsed.unwrap_err().detail().message;
             assert!(message.starts_with(&format!("malformed request body: {expected}")), "{message}");
+        }
+    }
+
+    /// Returns the message with which `json` is refused as a `T`.
+    fn refusal<T: DeserializeOwned>(json: &str) -> String {
+        parse_json::<T>(json.as_bytes()).err().expect(json).detail().message
+    }
+
+    #[test]
+    fn enum_of_the_wrong_type_is_told_apart_from_a_syntax_error() {
+        for (value, expected) in [
+            ("5", "when_running: expected a string"),
+            ("[]", "when_running: expected a string"),
+            ("{}", "expected a string"),
+            ("skip", "when_running: expected value"),
+        ] {
+            let message = refusal::<api::StartRun>(&format!(r#"{{"when_running":{value}}}"#));
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+
+    #[test]
+    fn array_is_not_accepted_for_a_nested_object() {
+        for (message, key) in [
+            (refusal::<api::StartRun>(r#"{"pack":"a","flow":"b","collect":[1,2,3]}"#), "collect"),
+            (refusal::<api::Resolve>(r#"{"as":"published","response":[200]}"#), "response"),
+            (refusal::<api::ResolveRun>(r#"{"as":"published","response":[200]}"#), "response"),
+            (refusal::<api::SendBatch>(r#"{"messages":[["crm"]]}"#), "messages[0]"),
+            (refusal::<api::FormSpec>(r#"{"fields":[["a","text",null,null]],"credential":{}}"#), "fields[0]"),
+        ] {
+            assert!(message.contains(&format!("{key}: invalid type: sequence, expected an object")), "{message}");
+        }
+    }
+
+    #[test]
+    fn rejected_value_of_a_message_is_named_by_its_key() {
+        for (body, expected) in [
+            (json!({"ordering_key": 5}), "ordering_key: invalid type"),
+            (json!({"messages": 5}), "messages: invalid type"),
+            (json!({"messages": [{}, {"delay_ms": "5"}]}), "messages[1].delay_ms: invalid type"),
+            (json!({"whsec_hunter2": 5}), "unknown field `<redacted>`"),
+        ] {
+            let error = api::SendBody::parse(body.to_string().as_bytes()).unwrap_err();
+            let message = ApiError::invalid(error).detail().message;
+            assert!(message.starts_with(expected), "{message}");
         }
     }
 }

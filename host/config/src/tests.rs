@@ -580,6 +580,21 @@ fn variable_for_a_malformed_section_does_not_panic() {
 }
 
 #[test]
+fn mistake_in_a_response_rule_causes_no_further_error() {
+    for (rule, key) in [
+        ("statuses = [200], means = 'throtled'", "means"),
+        ("statuses = [99], means = 'refused'", "statuses[0]"),
+        ("means = 'refused'", "statuses"),
+        ("statuses = [200], pointer = 5, equals = ['a'], means = 'refused'", "pointer"),
+    ] {
+        let file = format!("[destinations.api]\nurl = 'https://a.example'\nresponse_rules = [{{ {rule} }}]");
+        let problems = load(&file, &[]).unwrap_err().problems;
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].contains(&format!("`destinations.api.response_rules[0].{key}`")), "{problems:?}");
+    }
+}
+
+#[test]
 fn schema_is_up_to_date() {
     expect_file!["../../../docs/reference/forebay.schema.json"].assert_eq(&format!("{:#}\n", *SCHEMA));
 }

@@ -378,3 +378,26 @@ async fn rekey(State(deps): Deps, Query(options): Query<RekeyOptions>) -> Reply<
     }
     Ok(Json(services.tenants().rekey().await?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::extract::parse_json;
+
+    #[test]
+    fn rejected_value_of_a_credential_is_named_by_its_key() {
+        for (body, expected) in [
+            (json!({"type": "bearer", "token": 2222}), "token: invalid type: integer, expected a string"),
+            (json!({"type": "basic", "username": "a", "password": []}), "password: invalid type: sequence"),
+            (json!({"type": "template", "secrets": "hunter2"}), "secrets: invalid type: string, expected a map"),
+            (json!({"type": "whsec_hunter2", "token": "a"}), "type: unknown variant `<redacted>`"),
+            (json!({"type": "bearer", "whsec_hunter2": ""}), "unknown field `<redacted>`"),
+            (json!({"type": "basic", "password": "hunter2"}), "missing field `username`"),
+        ] {
+            let Err(error) = parse_json::<Spec>(body.to_string().as_bytes()) else { panic!("{body}") };
+            let message = error.detail().message;
+            assert!(message.starts_with(&format!("malformed request body: {expected}")), "{message}");
+            assert!(!message.contains("hunter"), "{message}");
+        }
+    }
+}

@@ -445,6 +445,19 @@ mod tests {
         assert_eq!(parser.signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().webhook.events[0].body, "null");
     }
 
+    #[test]
+    fn whole_floats_are_integers_except_in_the_input() {
+        let json = br#"{"pack":"jobs","flow":"export","input":1.0,
+            "collect":{"quiet_ms":1e3,"max_wait_ms":5000.0,"max_events":2.0}}"#;
+        let start: api::StartRun = parse_object(json).unwrap();
+        assert_eq!(json!(start.collect), json!({"quiet_ms": 1_000, "max_wait_ms": 5_000, "max_events": 2}));
+        assert_eq!(start.input.unwrap().get(), "1.0");
+        let signal: api::SendSignal = parse_object(br#"{"pack":"jobs","name":"go","step":3.0}"#).unwrap();
+        assert_eq!(signal.step, Some(3));
+        let error = parse_object::<api::StartRun>(br#"{"collect":{"max_wait_ms":0.5}}"#).unwrap_err();
+        assert!(error.to_string().contains("collect.max_wait_ms: invalid type"), "{error}");
+    }
+
     #[tokio::test]
     async fn key_of_a_run_whose_latest_execution_is_deleted_is_a_conflict() {
         let fixture = Fixture::new().await;

@@ -331,6 +331,8 @@ async fn patch_cannot_move_only_some_endpoints_of_a_server() {
         let error = patch(json!({moved: "https://new.example/a"})).await.unwrap_err().to_string();
         assert!(error.contains(&format!("also set `{left}`")), "{error}");
     }
+    let error = patch(json!({"client_id": 5})).await.unwrap_err().to_string();
+    assert!(error.contains("client_id: invalid type"), "{error}");
     patch(json!({"token_url": "https://old.example/v2/token"})).await.unwrap();
     patch(json!({"token_url": "https://new.example/token", "revoke_url": "https://new.example/revoke"})).await.unwrap();
     patch(json!({"token_url": "https://third.example/token", "revoke_url": null})).await.unwrap();
