@@ -1,7 +1,9 @@
 //! Applies `collect` and `when_running` to the runs of a [`MemoryHost`], as `forebay_store` does in SQL. The decisions
 //! are those of [`forebay_core::model::source_rules`].
 
-use forebay_core::model::source_rules::{Contender, Displacement, Fate, Gathered, Gathering, SourceRules, resolve};
+use forebay_core::model::source_rules::{
+    Contender, Displacement, Fate, Gathered, Gathering, SourceRules, resolve, unshared_bindings,
+};
 use forebay_core::model::step::StepError;
 use forebay_executor::Ending;
 use forebay_store::CancelMode;
@@ -34,7 +36,11 @@ impl MemoryHost {
             let flow = family.flow.clone();
             Contender { chain: family.chain, ancestors, accounts, flow, rules: *rules, is_new: index == new }
         }));
-        for Displacement { run, fate, by } in resolve(&contenders) {
+        let mut stale = unshared_bindings(&contenders);
+        stale.retain(|binding| {
+            self.stubs.connections.lock().entry(binding.connection()).is_some_and(|entry| binding.is_stale(entry))
+        });
+        for Displacement { run, fate, by } in resolve(&contenders, &stale) {
             match fate {
                 Fate::Cancelled => self.replace(runs[run]),
                 _ => self.give_way(runs[run], fate, runs[by]),

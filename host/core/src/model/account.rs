@@ -14,11 +14,13 @@
 //! A first connection derives its dedup keys, idempotency keys and seeds as the tenant does, because others have stored
 //! those digests, and connections from earlier formats must keep them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::connection::{AppAccounts, Choice, ConnectionId, ConnectionNumber, Owner, Roster, StorageScope};
+use super::connection::{
+    AccountError, AppAccounts, Choice, ConnectionEntry, ConnectionId, ConnectionNumber, Owner, Roster, StorageScope,
+};
 use super::names::{ConnectionName, CredentialName};
 
 /// Number of connections that the requests of one run can name. Each is a part of its stamp.
@@ -47,6 +49,38 @@ pub enum BindError {
     /// The run has named [`NAMED_CONNECTIONS_MAX`] others.
     #[error("a run's requests can name at most {NAMED_CONNECTIONS_MAX} connections: start a child for each instead")]
     TooMany,
+}
+
+/// One way in which an [`AccountStamp`] ties work to a connection.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AccountBinding {
+    /// The connection owns the work.
+    Owner(Owner),
+    /// Requests use it if they name none, or have given its ID.
+    Unnamed(ConnectionId),
+    /// Requests use it if they give this name.
+    Named(ConnectionId, ConnectionName),
+}
+
+impl AccountBinding {
+    /// Returns the ID of the connection.
+    pub fn connection(&self) -> &ConnectionId {
+        match self {
+            Self::Owner(Owner { connection, .. }) | Self::Unnamed(connection) | Self::Named(connection, _) => {
+                connection
+            }
+        }
+    }
+
+    /// Returns `true` if the connection, whose entry this is, has ended, has lost the name by which it was bound, or
+    /// refuses the work that it owns. Being disconnected is none of these.
+    pub fn is_stale(&self, entry: &ConnectionEntry) -> bool {
+        match self {
+            Self::Owner(owner) => entry.has_ended() || entry.check(owner) == Err(AccountError::Changed),
+            Self::Unnamed(_) => entry.has_ended(),
+            Self::Named(_, name) => !entry.answers_to(name),
+        }
+    }
 }
 
 /// The connections of a run or message.
@@ -179,6 +213,30 @@ impl AccountStamp {
         implied.map_or(*number == ConnectionNumber::FIRST, |_| implied == chosen)
             || self.bound(app, Some(&ConnectionName::default())) == chosen
             || self.named.get(app).is_some_and(|named| named.values().any(|named| named == number))
+    }
+
+    /// Returns its bindings at all apps.
+    pub fn bindings(&self) -> BTreeSet<AccountBinding> {
+        let mut bindings = BTreeSet::from_iter(self.owner.clone().map(AccountBinding::Owner));
+        let id = |app: &CredentialName, number| ConnectionId { app: app.clone(), number };
+        for (app, bound) in &self.apps {
+            if let Some(Choice::Only(number)) = bound.connection {
+                bindings.insert(AccountBinding::Unnamed(id(app, number)));
+            }
+            if let Some(number) = bound.default {
+                bindings.insert(AccountBinding::Named(id(app, number), ConnectionName::default()));
+            }
+        }
+        for (app, named) in &self.named {
+            for (given, &number) in named {
+                // An ID has a dot, and so is no valid name.
+                bindings.insert(match given.parse::<ConnectionName>() {
+                    Ok(name) => AccountBinding::Named(id(app, number), name),
+                    Err(_) => AccountBinding::Unnamed(id(app, number)),
+                });
+            }
+        }
+        bindings
     }
 
     /// Returns its owner, if that is a connection to `app`.

@@ -281,6 +281,11 @@ impl ConnectionEntry {
         if owner.grant < self.first_grant || is_overtaken { Err(AccountError::Changed) } else { Ok(()) }
     }
 
+    /// Returns `true` if it has `name`, or is on trial under it.
+    pub(super) fn answers_to(&self, name: &ConnectionName) -> bool {
+        (self.is_named() && self.name == *name) || self.trial.as_ref() == Some(name)
+    }
+
     /// Returns `true` if it answers to its name.
     fn is_named(&self) -> bool {
         matches!(self.state, ConnectionState::Connected | ConnectionState::Disconnected)

@@ -8,6 +8,7 @@
 //!
 //! A run's rules are *pending* until it starts. Runs of other flows, and those of timers, only keep their order.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use macro_rules_attribute::apply;
@@ -15,7 +16,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::account::AccountStamp;
+use super::account::{AccountBinding, AccountStamp};
 use super::ids::WorkItemId;
 use super::names::RouteName;
 use super::time::{CLOCK_TOLERANCE, Timestamp};
@@ -218,40 +219,57 @@ impl Contender {
     ///
     /// It does not concern a run that is still collecting, whose batch this one may join. Nor does it concern an
     /// ancestor, whose cancellation would reach this run too.
-    fn competes_with(&self, earlier: &Self) -> bool {
+    fn competes_with(&self, earlier: &Self, stale: &BTreeSet<AccountBinding>) -> bool {
         let may_join = self.rules.collect.is_some() && earlier.rules.collect.is_some();
         let is_ancestor = self.ancestors.contains(&earlier.chain);
-        !may_join && !is_ancestor && self.flow == earlier.flow && !self.is_separated_by_account(earlier)
+        !may_join && !is_ancestor && self.flow == earlier.flow && !self.is_separated_by_account(earlier, stale)
     }
 
     /// Returns `true` if this run only waits for `earlier`, because that belongs to another account.
     ///
-    /// No run is skipped for one that is bound to another account, which cannot do its work. `replace` spares only a
-    /// run that another connection owns, which ends with that connection unless the new grant is refused. Nothing would
-    /// end a run of the tenant.
-    fn is_separated_by_account(&self, earlier: &Self) -> bool {
+    /// No run is skipped for one that cannot do its work, because that is bound to another account or has a `stale`
+    /// binding. A binding that both have does not count, or `skip` would never apply among an old run's children.
+    ///
+    /// `replace` spares only a run that another connection owns, which ends with that connection unless the new grant
+    /// is refused. Nothing would end a run of the tenant.
+    fn is_separated_by_account(&self, earlier: &Self, stale: &BTreeSet<AccountBinding>) -> bool {
         match self.rules.when_running {
-            WhenRunning::Skip => self.accounts.has_other_account_than(&earlier.accounts),
+            WhenRunning::Skip => {
+                self.accounts.has_other_account_than(&earlier.accounts)
+                    || stale.iter().any(|binding| {
+                        earlier.accounts.bindings().contains(binding) && !self.accounts.bindings().contains(binding)
+                    })
+            }
             WhenRunning::Wait | WhenRunning::Replace => self.accounts.has_other_owner_than(&earlier.accounts),
         }
     }
 }
 
+/// Returns the bindings in `lane` that some new run with `skip` lacks. No others matter to [`resolve`].
+pub fn unshared_bindings(lane: &[Contender]) -> BTreeSet<AccountBinding> {
+    let skipping = lane.iter().filter(|run| run.is_new && run.rules.when_running == WhenRunning::Skip);
+    let shared = skipping.map(|run| run.accounts.bindings()).reduce(|shared, bindings| &shared & &bindings);
+    let Some(shared) = shared else { return BTreeSet::new() };
+    lane.iter().flat_map(|run| run.accounts.bindings()).filter(|binding| !shared.contains(binding)).collect()
+}
+
 /// Applies the `when_running` of each new run in `lane`, in order.
-pub fn resolve(lane: &[Contender]) -> Vec<Displacement> {
+///
+/// `stale` has those of the lane's [`unshared_bindings`] that [are stale](AccountBinding::is_stale).
+pub fn resolve(lane: &[Contender], stale: &BTreeSet<AccountBinding>) -> Vec<Displacement> {
     let mut displaced = Vec::new();
     let mut remaining: Vec<usize> = Vec::new();
     for (index, run) in lane.iter().enumerate() {
         match if run.is_new { run.rules.when_running } else { WhenRunning::Wait } {
             WhenRunning::Wait => {}
             WhenRunning::Skip => {
-                if let Some(&by) = remaining.iter().find(|earlier| run.competes_with(&lane[**earlier])) {
+                if let Some(&by) = remaining.iter().find(|earlier| run.competes_with(&lane[**earlier], stale)) {
                     displaced.push(Displacement { run: index, fate: Fate::Skipped, by });
                     continue;
                 }
             }
             WhenRunning::Replace => {
-                for earlier in remaining.extract_if(.., |earlier| run.competes_with(&lane[*earlier])) {
+                for earlier in remaining.extract_if(.., |earlier| run.competes_with(&lane[*earlier], stale)) {
                     let may_have_started = lane[earlier].rules == SourceRules::NONE;
                     let fate = if may_have_started { Fate::Cancelled } else { Fate::Superseded };
                     displaced.push(Displacement { run: earlier, fate, by: index });
@@ -310,7 +328,7 @@ mod tests {
     }
 
     fn fates(lane: &[Contender]) -> Vec<(usize, Fate, usize)> {
-        resolve(lane).into_iter().map(|Displacement { run, fate, by }| (run, fate, by)).collect()
+        resolve(lane, &BTreeSet::new()).into_iter().map(|Displacement { run, fate, by }| (run, fate, by)).collect()
     }
 
     #[test]

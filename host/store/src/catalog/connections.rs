@@ -13,12 +13,13 @@ pub(super) mod notices;
 use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_api::ConnectionCause;
+use forebay_core::model::account::AccountBinding;
 use forebay_core::model::connection::{
     ConnectionEntry, ConnectionId, ConnectionNumber, Owner, Roster, StorageScope, Transition,
 };
 use forebay_core::model::names::{ConnectionName, CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, query};
+use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, query};
 
 use super::accounts;
 use super::resources::{self, CREDENTIAL_KIND, ConnectionChange, ResourceKey, ResourceOp, SCHEDULES_KIND, SECRET_KIND};
@@ -102,7 +103,7 @@ impl Resources<'_> {
     }
 }
 
-/// The entries of some connections, which cannot change until the transaction ends.
+/// The entries of some connections. After [`Self::lock`], they cannot change until the transaction ends.
 pub(crate) struct SharedEntries(BTreeMap<(TenantName, String), ConnectionEntry>);
 
 impl SharedEntries {
@@ -111,8 +112,7 @@ impl SharedEntries {
         reads: &mut ReadBatch,
         ids: impl Iterator<Item = (&'a TenantName, &'a ConnectionId)>,
     ) -> ReadHandle {
-        let keys = BTreeSet::from_iter(ids.map(|(tenant, id)| (tenant, id.to_string())));
-        reads.add(keys.into_iter().map(|(tenant, name)| query!(SHARE_ENTRY, kind = CONNECTION_KIND, tenant, name)))
+        reads.add(select_entries(ids))
     }
 
     pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
@@ -130,6 +130,32 @@ impl SharedEntries {
     pub(crate) fn get(&self, tenant: &TenantName, id: &ConnectionId) -> Option<&ConnectionEntry> {
         self.0.get(&(tenant.clone(), id.to_string()))
     }
+}
+
+fn select_entries<'a>(ids: impl Iterator<Item = (&'a TenantName, &'a ConnectionId)>) -> Vec<Query> {
+    let keys = BTreeSet::from_iter(ids.map(|(tenant, id)| (tenant, id.to_string())));
+    keys.into_iter().map(|(tenant, name)| query!(SHARE_ENTRY, kind = CONNECTION_KIND, tenant, name)).collect()
+}
+
+/// Returns those of `bindings` that [are stale](AccountBinding::is_stale), with at most one statement and no lock.
+pub(crate) async fn find_stale(
+    tx: &mut Transaction<'_>,
+    bindings: BTreeSet<(TenantName, AccountBinding)>,
+) -> Result<BTreeMap<TenantName, BTreeSet<AccountBinding>>, SqlError> {
+    let mut stale = BTreeMap::<TenantName, BTreeSet<AccountBinding>>::new();
+    if bindings.is_empty() {
+        return Ok(stale);
+    }
+    let lookups = select_entries(bindings.iter().map(|(tenant, binding)| (tenant, binding.connection())));
+    let mut reads = ReadBatch::default();
+    let handle = reads.add(lookups.into_iter().map(|lookup| lookup.with_lock(Lock::None)));
+    let entries = SharedEntries::receive(&reads.fetch(&mut tx.connection).await?, handle)?;
+    for (tenant, binding) in bindings {
+        if entries.get(&tenant, binding.connection()).is_some_and(|entry| binding.is_stale(entry)) {
+            stale.entry(tenant).or_default().insert(binding);
+        }
+    }
+    Ok(stale)
 }
 
 /// Returns those of `owners` that fail [`SharedEntries::may_continue`], with one statement for all.

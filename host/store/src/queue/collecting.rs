@@ -26,10 +26,10 @@ use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lane::LaneIds;
 use forebay_core::model::lineage::Ancestry;
-use forebay_core::model::names::RouteName;
+use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::source_rules::{
-    Contender, Displacement, Fate, Gathered, Gathering, SourceRules, WhenRunning, resolve,
+    Contender, Displacement, Fate, Gathered, Gathering, SourceRules, WhenRunning, resolve, unshared_bindings,
 };
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
@@ -39,6 +39,7 @@ use super::candidate::Candidate;
 use super::lane::LaneKey;
 use super::ordinal::{WORK_TYPE, item_ordinal};
 use super::promotion;
+use crate::catalog::connections;
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
 
@@ -70,7 +71,7 @@ const LAST_BLOCKED: &str = "
 
 const LOCK: &str = "
     SELECT ordinal, id, coalesce(chain_id, id) AS chain, ancestry, pack, work_type, generation, state, route_lane_id,
-    source_lane_id, lane_ordinal, origin, accounts, created_at, source_rules,
+    source_lane_id, lane_ordinal, origin, tenant, accounts, created_at, source_rules,
     (SELECT coalesce(chain_route, route) FROM event WHERE event.id = work_item.event_id) AS flow,
     (SELECT body_bytes + header_bytes FROM event WHERE event.id = work_item.event_id) AS bytes
     FROM {batch} {join} work_item {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF work_item";
@@ -113,6 +114,7 @@ struct LockedRun {
     lanes: LaneIds,
     lane_ordinal: i64,
     origin: RunOrigin,
+    tenant: TenantName,
     accounts: AccountStamp,
     rules: SourceRules,
     /// `None` if its Event is being erased, or is newer than the transaction's snapshot.
@@ -130,6 +132,7 @@ from_row!(|row| LockedRun {
     lanes,
     lane_ordinal,
     origin,
+    tenant,
     accounts,
     rules: decode_rules(row)?,
     flow,
@@ -258,14 +261,24 @@ pub(crate) async fn settle(tx: &mut Transaction<'_>, now: Timestamp) -> Result<V
     ordinals.extend(tx.connection.query_all::<i64, _>(lookups).await?);
     let lanes = lock(tx, ordinals).await?;
 
+    let mut contests = Vec::new();
+    let mut bindings = BTreeSet::new();
+    for lane in lanes.values() {
+        let contenders = lane.iter().filter_map(|run| Some((run, run.contender(arrivals.contains_key(&run.ordinal))?)));
+        let (runs, contenders): (Vec<&LockedRun>, Vec<Contender>) = contenders.unzip();
+        let tenant = &lane[0].tenant;
+        bindings.extend(unshared_bindings(&contenders).into_iter().map(|binding| (tenant.clone(), binding)));
+        contests.push((tenant, runs, contenders));
+    }
+    // This needs no lock. A connection that ends after the read has ended after the arrivals too.
+    let stale = connections::find_stale(tx, bindings).await?;
+
     let mut ends = Vec::new();
     let mut marks = Vec::new();
     let mut departed = BTreeMap::new();
     let mut cancelled = Vec::new();
-    for lane in lanes.values() {
-        let contenders = lane.iter().filter_map(|run| Some((run, run.contender(arrivals.contains_key(&run.ordinal))?)));
-        let (runs, contenders): (Vec<&LockedRun>, Vec<Contender>) = contenders.unzip();
-        for Displacement { run, fate, by } in resolve(&contenders) {
+    for (tenant, runs, contenders) in contests {
+        for Displacement { run, fate, by } in resolve(&contenders, stale.get(tenant).unwrap_or(&BTreeSet::new())) {
             let run = runs[run];
             if fate == Fate::Cancelled {
                 marks.push(query!(MARK_REPLACED, ordinal = run.ordinal, other = runs[by].id));
