@@ -154,6 +154,11 @@ impl Report {
         self.problems.is_empty()
     }
 
+    /// Returns the number of problems reported so far.
+    pub(crate) fn problem_count(&self) -> usize {
+        self.problems.len()
+    }
+
     /// Returns `true` if there are as many problems as [`Self::into_messages`] lists.
     pub(crate) fn is_full(&self) -> bool {
         self.problems.len() >= PROBLEMS_MAX

@@ -19,20 +19,24 @@ const BOOLEAN: &str = "true or false";
 
 /// Reports every violation of `schema` in the `value` at `path`, and returns whether the value is still usable.
 ///
-/// A table stays usable: its invalid entries are removed, so that further checks can run with their defaults.
+/// A table stays usable: its invalid entries are removed, so that further checks can run with their defaults. An
+/// array does not, because the tables in it have no defaults, and further checks would report what has been removed.
 pub fn validate(schema: &Value, path: &str, value: &mut Value, report: &mut Report) -> bool {
     let Some(variant) = select_variant(schema, path, value, report) else { return false };
-    let mut usable = true;
     match value {
-        Value::Object(table) => validate_table(variant, path, table, report),
-        Value::Array(items) => {
-            for (index, item) in items.iter_mut().enumerate() {
-                usable &= validate(&variant["items"], &format!("{path}[{index}]"), item, report);
-            }
+        Value::Object(table) => {
+            validate_table(variant, path, table, report);
+            true
         }
-        _ => {}
+        Value::Array(items) => {
+            let problems_before = report.problem_count();
+            for (index, item) in items.iter_mut().enumerate() {
+                validate(&variant["items"], &format!("{path}[{index}]"), item, report);
+            }
+            report.problem_count() == problems_before
+        }
+        _ => true,
     }
-    usable
 }
 
 fn validate_table(schema: &Value, path: &str, table: &mut Map<String, Value>, report: &mut Report) {
