@@ -329,16 +329,7 @@ impl<T: JsonContent> Describe for JsonBody<T> {
 
 /// Parses a JSON request body. An error names the key whose value is wrong, if that is safe to quote.
 pub(crate) fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
-    let mut deserializer = serde_json::Deserializer::from_slice(json);
-    let value = serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
-        if error.path().iter().map(ToString::to_string).all(|key| quotable(&key) == key) {
-            ApiError::malformed_body(json, error)
-        } else {
-            ApiError::malformed_body(json, error.inner())
-        }
-    })?;
-    deserializer.end().map_err(|error| ApiError::malformed_body(json, error))?;
-    Ok(value)
+    api::parse_request(json).map_err(|error| ApiError::malformed_body(json, error))
 }
 
 /// Buffers a JSON request body, and converts it with [`to_utf8`].

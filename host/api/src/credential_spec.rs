@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use forebay_core::model::redact::quotable;
 use forebay_core::model::url::HostPattern;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use crate::OAuth2Spec;
@@ -102,6 +103,7 @@ pub struct FormSpec {
     pub title: Option<String>,
     /// What a customer has to enter.
     #[schema(inline)]
+    #[serde(deserialize_with = "crate::request::objects")]
     pub fields: Vec<FormField>,
     /// The credential that the fields make: its `type` and its keys, such as `bearer` with the `token` `{token}`.
     pub credential: BTreeMap<String, Value>,
@@ -187,6 +189,31 @@ pub struct AwsSpec {
 }
 
 impl CredentialSpec {
+    /// Parses the keys of a credential.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless they fit its `type`. The error names the key whose value is wrong, if that is safe to quote. It may
+    /// quote the value.
+    pub fn parse(keys: &Value) -> serde_json::Result<Self> {
+        let error = match Self::deserialize(keys) {
+            Err(error) if !error.to_string().starts_with("missing field") => error,
+            result => return result,
+        };
+        // Serde buffers a tagged enum, which loses the path to the error. So each key is tried alone.
+        let reason = error.to_string();
+        let fails_alone = |key: &str| {
+            let mut alone = json!({"type": keys["type"]});
+            alone[key] = keys[key].clone();
+            Self::deserialize(&alone).is_err_and(|other| other.to_string() == reason)
+        };
+        let names = keys.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
+        match std::iter::once("type").chain(names).find(|key| fails_alone(key)) {
+            Some(key) if quotable(key) == key => Err(serde::de::Error::custom(format_args!("{key}: {reason}"))),
+            _ => Err(error),
+        }
+    }
+
     /// Returns the form, if this is one.
     pub fn form(&self) -> Option<&FormSpec> {
         if let Self::Form(spec) = self { Some(spec) } else { None }

@@ -149,6 +149,7 @@ pub struct Resolve {
     pub resolution: Resolution,
     /// The response of a step that was carried out. Without it, the step ends with the error `uncertain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::request::object")]
     pub response: Option<SuppliedResponse>,
 }
 

@@ -122,6 +122,7 @@ pub struct ResolveRun {
     pub attempt: Option<u32>,
     /// The response of a single step that was carried out. Without it, the step ends with the error `uncertain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::request::object")]
     pub response: Option<SuppliedResponse>,
 }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::convert_whole_floats;
+use crate::request::{objects, parse_request, whole_number};
 
 /// Maximum number of messages in a request.
 const SEND_BATCH_MAX: usize = 1_000;
@@ -38,6 +38,7 @@ pub enum SendBody {
 pub struct SendBatch {
     /// The messages.
     #[schema(min_items = 1, max_items = 1000)]
+    #[serde(deserialize_with = "objects")]
     pub messages: Vec<SendMessage>,
 }
 
@@ -132,9 +133,9 @@ impl SendBody {
         if !json.trim_ascii_start().starts_with(b"{") {
             return Err(Error::custom(r#"expected a JSON object: one message, or {"messages":[…]}"#));
         }
-        match serde_json::from_slice::<Outline>(json)?.messages.map(|messages| messages.len()) {
-            None => Ok(vec![serde_json::from_slice(json)?]),
-            Some(1..=SEND_BATCH_MAX) => Ok(serde_json::from_slice::<SendBatch>(json)?.messages),
+        match parse_request::<Outline>(json)?.messages.map(|messages| messages.len()) {
+            None => Ok(vec![parse_request(json)?]),
+            Some(1..=SEND_BATCH_MAX) => Ok(parse_request::<SendBatch>(json)?.messages),
             Some(_) => Err(Error::custom(format_args!("`messages` must have 1 to {SEND_BATCH_MAX} entries"))),
         }
     }
@@ -151,13 +152,6 @@ fn bounded_headers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMa
         return Ok(headers);
     }
     Err(Error::custom(format_args!(
-        "`headers` must map fewer than {HEADERS_MAX} names to strings, within {HEADERS_BYTES_MAX} bytes"
+        "must map fewer than {HEADERS_MAX} names to strings, within {HEADERS_BYTES_MAX} bytes"
     )))
-}
-
-/// Also accepts `5.0`. The request as a whole cannot be converted, because message bodies are kept as written.
-fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    let mut value = serde_json::Value::from(Option::<serde_json::Number>::deserialize(deserializer)?);
-    convert_whole_floats(&mut value);
-    serde_json::from_value(value).map_err(Error::custom)
 }

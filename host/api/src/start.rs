@@ -7,11 +7,12 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, SignalName};
 use forebay_core::model::source_rules::{Collect, WhenRunning};
 use macro_rules_attribute::apply;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use crate::Run;
+use crate::request::{object, whole_number};
 
 /// Maximum value of the parameter `wait_ms`.
 pub const WAIT_MS_MAX: u32 = 60_000;
@@ -38,6 +39,7 @@ pub struct StartRun {
     pub source_key: Option<String>,
     /// With `source_key`: gives one run the inputs of all starts that gather for the flow and key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "collect")]
     pub collect: Option<Collect>,
     /// With `source_key`: what happens while the key has an unfinished run of the flow. Defaults to `wait`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,6 +48,22 @@ pub struct StartRun {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[!-~]{1,255}$")]
     pub idempotency_key: Option<String>,
+}
+
+/// Reads a [`Collect`] from an object of whole numbers.
+fn collect<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Collect>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Fields {
+        #[serde(default, deserialize_with = "whole_number")]
+        quiet_ms: Option<u64>,
+        #[serde(deserialize_with = "whole_number")]
+        max_wait_ms: u64,
+        #[serde(default, deserialize_with = "whole_number")]
+        max_events: Option<u32>,
+    }
+    let fields: Option<Fields> = object(deserializer)?;
+    Ok(fields.map(|Fields { quiet_ms, max_wait_ms, max_events }| Collect { quiet_ms, max_wait_ms, max_events }))
 }
 
 /// Response to `POST /api/v1/runs`.
@@ -60,7 +78,7 @@ pub struct StartedRun {
 
 // The derived implementation cannot read a flattened `RawJson`.
 impl<'de> Deserialize<'de> for StartedRun {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         struct Rest {
             duplicate: bool,
@@ -91,6 +109,7 @@ pub struct SendSignal {
     pub run: Option<WorkItemId>,
     /// The number of the only wait that it may end. `run` is then the ID of that wait's execution.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "whole_number")]
     pub step: Option<u32>,
     /// Any JSON value, up to the pack's `limits.response_kib`. Defaults to null.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -97,7 +97,7 @@ impl TryFrom<serde_json::Map<String, serde_json::Value>> for Spec {
             return Err(SpecError::Connection);
         }
         ApiPreset::expand_credential(&mut document)?;
-        Ok(Self(serde_json::from_value(document.into())?))
+        Ok(Self(api::CredentialSpec::parse(&Value::Object(document))?))
     }
 }
 

@@ -354,7 +354,7 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
     }
     merge(&mut keys, patch);
     // The stored keys are valid, so an error can only quote the patch.
-    serde_json::from_value(keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
+    CredentialSpec::parse(&keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
 }
 
 /// Fails if `patch` moves a client to another server, but leaves an endpoint of `stored` that would get its tokens.

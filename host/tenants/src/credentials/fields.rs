@@ -94,7 +94,7 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
         substitute(value, &values, &mut unknown);
     }
     // Serde's message could quote a value, so it comes from the keys as the operator has written them.
-    let parse = |keys| serde_json::from_value::<CredentialSpec>(json!(keys));
+    let parse = |keys| CredentialSpec::parse(&json!(keys));
     parse(&form.credential).map_err(|error| invalid(format!("`credential` is invalid: {error}")))?;
     let mut spec = parse(&keys).map_err(|_| invalid("the fields do not fit `credential`"))?;
     // An OAuth2 client has placeholders of its own.
