@@ -296,6 +296,15 @@ mod tests {
     }
 
     #[test]
+    fn whole_floats_of_a_resolution_leave_its_body_as_written() {
+        let json = br#"{"as":"published","step":1.0,"attempt":2.0,"response":{"status":201.0,"body":[1.0]}}"#;
+        let api::ResolveRun { step, attempt, response, .. } = parse_json(json).unwrap();
+        let response = response.unwrap();
+        assert_eq!((step, attempt, response.status), (Some(1), Some(2), Some(201)));
+        assert_eq!(response.body.unwrap().get(), "[1.0]");
+    }
+
+    #[test]
     fn array_is_not_accepted_for_a_nested_object() {
         for (message, key) in [
             (refusal::<api::StartRun>(r#"{"pack":"a","flow":"b","collect":[1,2,3]}"#), "collect"),

@@ -159,6 +159,7 @@ pub struct Resolve {
 pub struct SuppliedResponse {
     /// HTTP status, from 200 to 399. Defaults to 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::request::whole_number")]
     pub status: Option<u32>,
     /// Up to 64 headers.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -116,9 +116,11 @@ pub struct ResolveRun {
     pub resolution: Resolution,
     /// The step to resolve. Defaults to all that are held.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::request::whole_number")]
     pub step: Option<u32>,
     /// Resolve a step only while it is held for this attempt. With `step`, this makes the request safe to repeat.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::request::whole_number")]
     pub attempt: Option<u32>,
     /// The response of a single step that was carried out. Without it, the step ends with the error `uncertain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
