@@ -228,28 +228,6 @@ async fn conversion_resumes_after_kill_at_every_statement() {
     database.assert_schema_is_that_of_a_new_database().await;
 }
 
-/// A process that is killed while it writes to SQLite leaves a prefix of the WAL.
-#[tokio::test]
-async fn conversion_of_sqlite_survives_kill_after_every_page() {
-    const FRAME_BYTES: usize = 4_096 + 24;
-    let database = Database::of_format_0().await;
-    let path = database.directory.path().join(DATABASE_FILE);
-    let mut connection = FileConnection::open(&path).await.unwrap();
-    migrations::run(&mut connection.connection(), MIGRATIONS).await.unwrap();
-    let (file, wal) = (fs::read(&path).unwrap(), fs::read(wal_path(&path)).unwrap());
-
-    let mut versions = Vec::new();
-    for length in (0..=wal.len()).rev().step_by(FRAME_BYTES) {
-        let killed = Database::empty();
-        let path = killed.directory.path().join(DATABASE_FILE);
-        fs::write(&path, &file).unwrap();
-        fs::write(wal_path(&path), &wal[..length]).unwrap();
-        versions.push(killed.migrate().await.unwrap().from);
-        killed.assert_converted().await;
-    }
-    assert!(versions.len() > 20 && versions[0] > Some(0) && versions[1..].iter().all(|from| *from == Some(0)));
-}
-
 #[apply(local_servers)]
 #[tokio::test]
 async fn conversion_is_refused_while_a_host_is_running() {
@@ -322,5 +300,31 @@ mod campaign {
                 assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, i64::from(RUNS), "{table}");
             }
         }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// A process that is killed while it writes to SQLite leaves a prefix of the WAL.
+    #[tokio::test]
+    async fn conversion_of_sqlite_survives_kill_after_every_page() {
+        const FRAME_BYTES: usize = 4_096 + 24;
+        let database = Database::of_format_0().await;
+        let path = database.directory.path().join(DATABASE_FILE);
+        let mut connection = FileConnection::open(&path).await.unwrap();
+        migrations::run(&mut connection.connection(), MIGRATIONS).await.unwrap();
+        let (file, wal) = (fs::read(&path).unwrap(), fs::read(wal_path(&path)).unwrap());
+
+        let mut versions = Vec::new();
+        for length in (0..=wal.len()).rev().step_by(FRAME_BYTES) {
+            let killed = Database::empty();
+            let path = killed.directory.path().join(DATABASE_FILE);
+            fs::write(&path, &file).unwrap();
+            fs::write(wal_path(&path), &wal[..length]).unwrap();
+            versions.push(killed.migrate().await.unwrap().from);
+            killed.assert_converted().await;
+        }
+        assert!(versions.len() > 20 && versions[0] > Some(0) && versions[1..].iter().all(|from| *from == Some(0)));
     }
 }

@@ -211,39 +211,43 @@ async fn secret_that_arrives_after_a_disconnect_is_not_stored() {
     assert!(!hosts.other.has_secret(&secret));
 }
 
-#[test]
-fn webhook_costs_the_same_with_a_thousand_connections() {
-    // Allocations are counted on one thread, which runs the client, intake and the store's writer.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let _context = runtime.enter();
-    let hosts = runtime.block_on(Hosts::with_both_routes());
-    runtime.block_on(hosts.connect_as("default", "1"));
-    runtime.block_on(hosts.register(Some("crm.1"), SECRET));
-    let mut sent = 0;
-    // Returns the statements and allocations of the cheapest of some webhooks. The others fill caches.
-    let mut cost_of = |path: &str| {
-        let mut least = (u64::MAX, u64::MAX);
-        for _ in 0..16 {
-            sent += 1;
-            let before = hosts.harness.store.committed_statements();
-            let allocated = allocation_counter::measure(|| {
-                assert_eq!(runtime.block_on(hosts.post(path, &sent.to_string(), &batch(&[1]))).status, 202);
-            });
-            let statements = hosts.harness.store.committed_statements() - before;
-            least = (least.0.min(statements), least.1.min(allocated.count_total));
-        }
-        least
-    };
-    let with_one = ["/in/hooks", "/in/acme/own"].map(&mut cost_of);
+mod slow {
+    use super::*;
 
-    runtime.block_on(async {
-        hosts.connect_as("work", "2").await;
-        hosts.register(Some("crm.2"), SECRET).await;
-        hosts.add_connections(3..=1_000).await;
-    });
-    let with_many = ["/in/hooks", "/in/acme/own", "/in/acme/own/crm.2"].map(&mut cost_of);
-    for (one, many) in [with_one[0], with_one[1], with_one[1]].into_iter().zip(with_many) {
-        // The driver of SQLite allocates whenever it has to wait for its thread.
-        assert!(one.0 > 0 && many.0 == one.0 && many.1 < one.1 + 100, "{with_one:?} against {with_many:?}");
+    #[test]
+    fn webhook_costs_the_same_with_a_thousand_connections() {
+        // Allocations are counted on one thread, which runs the client, intake and the store's writer.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let _context = runtime.enter();
+        let hosts = runtime.block_on(Hosts::with_both_routes());
+        runtime.block_on(hosts.connect_as("default", "1"));
+        runtime.block_on(hosts.register(Some("crm.1"), SECRET));
+        let mut sent = 0;
+        // Returns the statements and allocations of the cheapest of some webhooks. The others fill caches.
+        let mut cost_of = |path: &str| {
+            let mut least = (u64::MAX, u64::MAX);
+            for _ in 0..16 {
+                sent += 1;
+                let before = hosts.harness.store.committed_statements();
+                let allocated = allocation_counter::measure(|| {
+                    assert_eq!(runtime.block_on(hosts.post(path, &sent.to_string(), &batch(&[1]))).status, 202);
+                });
+                let statements = hosts.harness.store.committed_statements() - before;
+                least = (least.0.min(statements), least.1.min(allocated.count_total));
+            }
+            least
+        };
+        let with_one = ["/in/hooks", "/in/acme/own"].map(&mut cost_of);
+
+        runtime.block_on(async {
+            hosts.connect_as("work", "2").await;
+            hosts.register(Some("crm.2"), SECRET).await;
+            hosts.add_connections(3..=1_000).await;
+        });
+        let with_many = ["/in/hooks", "/in/acme/own", "/in/acme/own/crm.2"].map(&mut cost_of);
+        for (one, many) in [with_one[0], with_one[1], with_one[1]].into_iter().zip(with_many) {
+            // The driver of SQLite allocates whenever it has to wait for its thread.
+            assert!(one.0 > 0 && many.0 == one.0 && many.1 < one.1 + 100, "{with_one:?} against {with_many:?}");
+        }
     }
 }
