@@ -78,3 +78,18 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
         T::deserialize(MapAccessDeserializer::new(map))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn whole_floats_are_converted_at_any_depth() {
+        let mut value = json!({"rules": [{"wait_ms": 5000.0}, [-1.0, 0.5]]});
+        assert!(convert_whole_floats(&mut value));
+        assert_eq!(value.to_string(), r#"{"rules":[{"wait_ms":5000},[-1,0.5]]}"#);
+        assert!(!convert_whole_floats(&mut value));
+    }
+}

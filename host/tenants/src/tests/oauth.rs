@@ -331,6 +331,8 @@ async fn patch_cannot_move_only_some_endpoints_of_a_server() {
         let error = patch(json!({moved: "https://new.example/a"})).await.unwrap_err().to_string();
         assert!(error.contains(&format!("also set `{left}`")), "{error}");
     }
+    let error = patch(json!({"jwt_lifetime_s": 50.0, "scopes": 5})).await.unwrap_err().to_string();
+    assert!(error.contains("scopes: invalid type"), "{error}");
     let error = patch(json!({"client_id": 5})).await.unwrap_err().to_string();
     assert!(error.contains("client_id: invalid type"), "{error}");
     patch(json!({"token_url": "https://old.example/v2/token"})).await.unwrap();
