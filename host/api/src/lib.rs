@@ -69,7 +69,6 @@ mod verification;
 use forebay_core::health::Finding;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use utoipa::ToSchema;
 
 pub use self::access::*;
@@ -96,7 +95,7 @@ pub use self::parked::*;
 pub use self::preview::*;
 pub use self::queue::*;
 pub use self::rejections::*;
-pub use self::request::parse_request;
+pub use self::request::{convert_whole_floats, parse_request};
 pub use self::retention::*;
 pub use self::rewinds::*;
 pub use self::routes::*;
@@ -157,24 +156,4 @@ pub struct List<T> {
     /// Cursor to pass as `after` for the next page, or null on the last page.
     #[schema(required = true)]
     pub next: Option<String>,
-}
-
-/// Replaces numbers like `5.0`, which are integers in JSON Schema but not in serde. Returns whether there were any.
-pub fn convert_whole_floats(value: &mut Value) -> bool {
-    match value {
-        Value::Object(fields) => {
-            let mut has_converted = false;
-            for field in fields.values_mut() {
-                has_converted |= convert_whole_floats(field);
-            }
-            has_converted
-        }
-        Value::Number(number) if number.is_f64() => {
-            let is_whole = |float: &f64| float.fract() == 0.0 && (i64::MIN as f64..u64::MAX as f64).contains(float);
-            let Some(float) = number.as_f64().filter(is_whole) else { return false };
-            *number = if float < 0.0 { (float as i64).into() } else { (float as u64).into() };
-            true
-        }
-        _ => false,
-    }
 }

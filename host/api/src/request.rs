@@ -2,13 +2,12 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::ops::BitOr;
 
 use forebay_core::model::redact::quotable;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Number, Value};
-
-use crate::convert_whole_floats;
 
 /// Parses a JSON request body.
 ///
@@ -37,6 +36,21 @@ fn explain(json: &[u8], error: &serde_path_to_error::Error<serde_json::Error>) -
         reason = format!("{path}: {reason}");
     }
     serde_json::Error::custom(reason)
+}
+
+/// Replaces numbers like `5.0`, which are integers in JSON Schema but not in serde. Returns whether there were any.
+pub fn convert_whole_floats(value: &mut Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values_mut().map(convert_whole_floats).fold(false, BitOr::bitor),
+        Value::Array(items) => items.iter_mut().map(convert_whole_floats).fold(false, BitOr::bitor),
+        Value::Number(number) if number.is_f64() => {
+            let is_whole = |float: &f64| float.fract() == 0.0 && (i64::MIN as f64..u64::MAX as f64).contains(float);
+            let Some(float) = number.as_f64().filter(is_whole) else { return false };
+            *number = if float < 0.0 { (float as i64).into() } else { (float as u64).into() };
+            true
+        }
+        _ => false,
+    }
 }
 
 /// Also accepts `5.0`. A request whose JSON values are kept as written cannot be converted as a whole.

@@ -76,7 +76,7 @@ pub struct ScheduleUpdate {
     /// for a connection that of its tenant.
     #[schema(maximum = 31_536_000)]
     pub every_seconds: Option<u32>,
-    /// A cron expression with five fields, which replaces any period. An empty one removes it.
+    /// A cron expression, as five fields or as in `@daily`, which replaces any period. An empty one removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(examples("30 8 * * MON-FRI", "@daily"))]
     pub cron: Option<String>,

@@ -501,7 +501,7 @@ export interface components {
             /** The name or ID of the only connection to change it for. That stays paused while its tenant is. */
             connection?: string | null;
             /**
-             * A cron expression with five fields, which replaces any period. An empty one removes it.
+             * A cron expression, as five fields or as in `@daily`, which replaces any period. An empty one removes it.
              * @example 30 8 * * MON-FRI
              * @example @daily
              */

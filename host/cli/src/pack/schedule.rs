@@ -41,7 +41,7 @@ pub(crate) struct Arguments {
     /// Give the tenant or connection its own period; 0 removes it
     #[arg(long, group = "change", value_name = "N")]
     every_seconds: Option<u32>,
-    /// Give it its own cron expression, with five fields; '' removes it
+    /// Give it its own cron expression, with five fields or as in `@daily`; '' removes it
     #[arg(long, group = "change", value_name = "EXPRESSION")]
     cron: Option<String>,
     /// Give it its own IANA time zone, also for the manifest's cron expression; '' removes it

@@ -7,7 +7,7 @@
 //! A change may also give a new grant to a connection. Grants that an operator imports and grants that a customer gives
 //! through a link both pass [`Credentials::with_grant`].
 
-use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec};
+use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec, convert_whole_floats};
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
@@ -353,6 +353,7 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
         check_endpoints(&keys["credential"], patch)?;
     }
     merge(&mut keys, patch);
+    convert_whole_floats(&mut keys);
     // The stored keys are valid, so an error can only quote the patch.
     CredentialSpec::parse(&keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
 }

@@ -331,6 +331,7 @@ async fn patch_cannot_move_only_some_endpoints_of_a_server() {
         let error = patch(json!({moved: "https://new.example/a"})).await.unwrap_err().to_string();
         assert!(error.contains(&format!("also set `{left}`")), "{error}");
     }
+    // The whole float is read first, and is no mistake.
     let error = patch(json!({"jwt_lifetime_s": 50.0, "scopes": 5})).await.unwrap_err().to_string();
     assert!(error.contains("scopes: invalid type"), "{error}");
     let error = patch(json!({"client_id": 5})).await.unwrap_err().to_string();
