@@ -30,9 +30,8 @@ const PERIOD_SECONDS_MAX: u32 = 31_536_000;
 
 /// A manifest may add seconds and years. Applications pass on what their customers enter, so these may not.
 const CRON_FIELDS_MAX: usize = 5;
-const CRON_FIELDS: &str =
-    "minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7), as in `30 8 * * MON-FRI`, \
-    or a shorthand such as `@daily`";
+const CRON_FIELDS: &str = "minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7), \
+    as in `30 8 * * MON-FRI`, or a shorthand such as `@daily`";
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
