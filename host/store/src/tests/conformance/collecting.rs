@@ -10,6 +10,7 @@ use forebay_core::model::source_rules::{BATCH_BYTES_MAX, Collect, SourceRules, W
 use forebay_core::model::step::{ChildRun, Operation};
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::TenantState;
+use forebay_core::model::time::CLOCK_TOLERANCE;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -326,6 +327,51 @@ async fn skip_gives_way_to_a_run_until_the_connection_that_it_named_is_replaced(
     assert_next_is_skipped_for(&fixture, None, earlier).await;
     fixture.connect("slack", "work", "new").await;
     assert_only_next_waits(&fixture, None).await;
+}
+
+/// The execution may have bound the connection, which the store learns only from its commit.
+#[apply(all_engines)]
+#[tokio::test]
+async fn skip_waits_for_an_executing_run_once_a_connection_is_replaced() {
+    let fixture = start().await;
+    fixture.connect("slack", "default", "home").await;
+    let old = fixture.connect("slack", "work", "old").await;
+    let earlier = deliver_skipping(&fixture, None).await;
+    Execution::claim(&fixture, earlier).await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    assert_next_is_skipped_for(&fixture, None, earlier).await;
+    fixture.connect("slack", "work", "new").await;
+    assert_only_next_waits(&fixture, None).await;
+}
+
+/// A parent's stamp never has the connection that it names for a child, and a resident run executes while it waits.
+#[tokio::test]
+async fn skip_waits_for_a_suspended_run_once_a_connection_outside_its_stamp_is_erased() {
+    let fixture = start().await;
+    fixture.connect("slack", "default", "home").await;
+    let old = fixture.connect("slack", "work", "old").await;
+    let earlier = deliver_skipping(&fixture, None).await;
+    Execution::claim(&fixture, earlier).await.start([Operation::from(request())]).suspend().await;
+    fixture.transition(&old.connection, Transition::Disconnect).await;
+    fixture.transition(&old.connection, Transition::Delete).await;
+    assert_only_next_waits(&fixture, None).await;
+}
+
+/// Until then, the run's host may still have the old connection in its cache.
+#[tokio::test]
+async fn skip_applies_again_to_runs_that_arrive_well_after_a_replacement() {
+    for (delay, is_skipped) in [(SECOND, false), (CLOCK_TOLERANCE + SECOND, true)] {
+        let fixture = start().await;
+        fixture.connect("slack", "default", "home").await;
+        let old = fixture.connect("slack", "work", "old").await;
+        fixture.transition(&old.connection, Transition::Disconnect).await;
+        fixture.connect("slack", "work", "new").await;
+        fixture.advance(delay);
+        let earlier = deliver_skipping(&fixture, None).await;
+        Execution::claim(&fixture, earlier).await;
+        let next = deliver_skipping(&fixture, None).await;
+        assert_eq!(show(&fixture, next).await.displaced_by, is_skipped.then_some(earlier));
+    }
 }
 
 #[tokio::test]
