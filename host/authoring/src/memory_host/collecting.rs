@@ -34,7 +34,15 @@ impl MemoryHost {
             let ancestors = family.ancestors.clone();
             let accounts = rerun.input.accounts.clone();
             let flow = family.flow.clone();
-            Contender { chain: family.chain, ancestors, accounts, flow, rules: *rules, is_new: index == new }
+            Contender {
+                chain: family.chain,
+                ancestors,
+                accounts,
+                may_use_ended_connection: false,
+                flow,
+                rules: *rules,
+                is_new: index == new,
+            }
         }));
         let mut stale = unshared_bindings(&contenders);
         stale.retain(|binding| {

@@ -104,6 +104,11 @@ pub struct Contender {
     /// Its connections. The runs of two accounts share a lane if the name `default` has passed between them, or if
     /// the tenant owns them.
     pub accounts: AccountStamp,
+    /// Whether it has started, and a connection of its tenant has ended since about the time of its arrival.
+    ///
+    /// It may depend on that connection although `accounts` lacks it: a binding is stored only by the next commit, and
+    /// the connection that a run names for a child is only in the child's stamp.
+    pub may_use_ended_connection: bool,
     /// The route or flow with which its chain began.
     pub flow: RouteName,
     /// Its pending rules, or [`SourceRules::NONE`].
@@ -229,13 +234,16 @@ impl Contender {
     ///
     /// No run is skipped for one that cannot do its work, because that is bound to another account or has a `stale`
     /// binding. A binding that both have does not count, or `skip` would never apply among an old run's children.
+    /// Nor is a run skipped for one that [may be unable to](Self::may_use_ended_connection). Only the head of a lane
+    /// can have started, so that lets one run wait, for which the later ones are skipped.
     ///
     /// `replace` spares only a run that another connection owns, which ends with that connection unless the new grant
     /// is refused. Nothing would end a run of the tenant.
     fn is_separated_by_account(&self, earlier: &Self, stale: &BTreeSet<AccountBinding>) -> bool {
         match self.rules.when_running {
             WhenRunning::Skip => {
-                self.accounts.has_other_account_than(&earlier.accounts)
+                earlier.may_use_ended_connection
+                    || self.accounts.has_other_account_than(&earlier.accounts)
                     || stale.iter().any(|binding| {
                         earlier.accounts.bindings().contains(binding) && !self.accounts.bindings().contains(binding)
                     })
@@ -321,6 +329,7 @@ mod tests {
             chain: WorkItemId::from_bytes([id; 16]),
             ancestors: Vec::new(),
             accounts: AccountStamp::default(),
+            may_use_ended_connection: false,
             flow: "job".parse().unwrap(),
             rules: SourceRules::new(collect, when_running),
             is_new: when_running.is_some(),

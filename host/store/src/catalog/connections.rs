@@ -38,6 +38,9 @@ const SHARE_ENTRY: &str = "
 const LOCK_ENTRY: &str =
     "SELECT document FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name FOR UPDATE";
 const ENTRIES: &str = "SELECT name, document FROM resource WHERE kind = :kind AND tenant = :tenant";
+const CHANGED_ENTRIES: &str = "
+    SELECT tenant, document, changed_at
+    FROM {batch} {join} resource {index:PRIMARY} ON kind = :kind AND tenant = :tenant AND changed_at >= :since";
 
 impl ResourceKey {
     /// Returns the key of a credential, which is `APP.NAME` for the grant of a connection other than `default`.
@@ -156,6 +159,31 @@ pub(crate) async fn find_stale(
         }
     }
     Ok(stale)
+}
+
+/// Returns, for each of `tenants`, when the entry of an [ended](ConnectionEntry::has_ended) connection last changed,
+/// unless that was before the given time. That change is the connection's end or its cleanup.
+///
+/// This takes at most one statement and no lock.
+pub(crate) async fn find_last_ends(
+    tx: &mut Transaction<'_>,
+    tenants: BTreeMap<&TenantName, Timestamp>,
+) -> Result<BTreeMap<TenantName, Timestamp>, SqlError> {
+    let mut ends = BTreeMap::<TenantName, Timestamp>::new();
+    if tenants.is_empty() {
+        return Ok(ends);
+    }
+    let mut lookups = Vec::new();
+    for (tenant, since) in tenants {
+        lookups.push(query!(CHANGED_ENTRIES, kind = CONNECTION_KIND, tenant, since));
+    }
+    let rows = tx.connection.query(lookups).await?;
+    for (tenant, document, at) in rows.all::<(TenantName, String, Timestamp)>(columns!(tenant, document, changed_at))? {
+        if parse(&document)?.has_ended() {
+            ends.entry(tenant).and_modify(|last| *last = at.max(*last)).or_insert(at);
+        }
+    }
+    Ok(ends)
 }
 
 /// Returns those of `owners` that fail [`SharedEntries::may_continue`], with one statement for all.

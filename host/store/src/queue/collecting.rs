@@ -31,7 +31,7 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::source_rules::{
     Contender, Displacement, Fate, Gathered, Gathering, SourceRules, WhenRunning, resolve, unshared_bindings,
 };
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::time::{CLOCK_TOLERANCE, Timestamp};
 use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
 use forebay_sql::{Class, Lock, Query, ReadBatch, Row, SqlError, columns, corrupt, from_row, query};
 
@@ -151,13 +151,32 @@ impl LockedRun {
             && (&other.flow, &other.scope, &other.accounts) == (&self.flow, &self.scope, &self.accounts)
     }
 
+    /// Returns the earliest end of a connection that this run can have bound, or `None` if it cannot have started.
+    ///
+    /// The margin allows for the clocks of other hosts, and for the lag of their caches of connections.
+    fn exposed_since(&self) -> Option<Timestamp> {
+        let may_have_started = self.state != WorkState::Blocked && self.rules == SourceRules::NONE;
+        may_have_started.then(|| self.event.at - CLOCK_TOLERANCE)
+    }
+
     /// Returns `None` for a timer's run, and for a failed one that blocks the lane.
-    fn contender(&self, is_new: bool) -> Option<Contender> {
+    ///
+    /// `last_end` is when a connection of its tenant has last ended.
+    fn contender(&self, is_new: bool, last_end: Option<Timestamp>) -> Option<Contender> {
         let takes_part = self.scope.work_type == WorkType::ConnectorEvent && !self.state.is_terminal();
         let flow = self.flow.clone().filter(|_| takes_part)?;
         let ancestors = self.ancestry.as_ref().map_or(&[][..], Ancestry::chains).to_vec();
         let accounts = self.accounts.clone();
-        Some(Contender { chain: self.chain, ancestors, accounts, flow, rules: self.rules, is_new })
+        let may_use_ended_connection = self.exposed_since().zip(last_end).is_some_and(|(since, end)| since <= end);
+        Some(Contender {
+            chain: self.chain,
+            ancestors,
+            accounts,
+            may_use_ended_connection,
+            flow,
+            rules: self.rules,
+            is_new,
+        })
     }
 
     /// Returns the write that ends this run, which has not started, in favour of `other`.
@@ -261,12 +280,24 @@ pub(crate) async fn settle(tx: &mut Transaction<'_>, now: Timestamp) -> Result<V
     ordinals.extend(tx.connection.query_all::<i64, _>(lookups).await?);
     let lanes = lock(tx, ordinals).await?;
 
+    let mut exposed = BTreeMap::<&TenantName, Timestamp>::new();
+    for lane in lanes.values() {
+        if let Some(since) = lane[0].exposed_since()
+            && lane.iter().any(|run| arrivals.get(&run.ordinal) == Some(&WhenRunning::Skip))
+        {
+            exposed.entry(&lane[0].tenant).and_modify(|first| *first = since.min(*first)).or_insert(since);
+        }
+    }
+    let last_ends = connections::find_last_ends(tx, exposed).await?;
+
     let mut contests = Vec::new();
     let mut bindings = BTreeSet::new();
     for lane in lanes.values() {
-        let contenders = lane.iter().filter_map(|run| Some((run, run.contender(arrivals.contains_key(&run.ordinal))?)));
-        let (runs, contenders): (Vec<&LockedRun>, Vec<Contender>) = contenders.unzip();
         let tenant = &lane[0].tenant;
+        let last_end = last_ends.get(tenant).copied();
+        let contenders =
+            lane.iter().filter_map(|run| Some((run, run.contender(arrivals.contains_key(&run.ordinal), last_end)?)));
+        let (runs, contenders): (Vec<&LockedRun>, Vec<Contender>) = contenders.unzip();
         bindings.extend(unshared_bindings(&contenders).into_iter().map(|binding| (tenant.clone(), binding)));
         contests.push((tenant, runs, contenders));
     }
