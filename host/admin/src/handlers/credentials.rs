@@ -390,14 +390,30 @@ mod tests {
             (json!({"type": "bearer", "token": 2222}), "token: invalid type: integer, expected a string"),
             (json!({"type": "basic", "username": "a", "password": []}), "password: invalid type: sequence"),
             (json!({"type": "template", "secrets": "hunter2"}), "secrets: invalid type: string, expected a map"),
-            (json!({"type": "whsec_hunter2", "token": "a"}), "type: unknown variant `<redacted>`"),
+            (json!({"type": "hunter2", "token": "a"}), "type: unknown variant, expected one of `bearer`, `basic`"),
+            (json!({"type": 0, "token": "a"}), "type: invalid type, expected a string"),
+            (
+                json!({"type": "oauth2", "client_auth": "hunter2"}),
+                "client_auth: unknown variant, expected one of `basic`",
+            ),
+            (
+                json!({"type": "oauth2", "jwt_lifetime_s": -2222}),
+                "jwt_lifetime_s: invalid value: integer, expected u32",
+            ),
+            (json!({"type": "template", "secrets": {"a": "", "b": 2222}}), "secrets.b: invalid type: integer"),
+            (json!({"type": "template", "secrets": {"whsec_hunter2": 2222}}), "secrets: invalid type: integer"),
+            (json!({"type": "template", "secrets": ["hunter2"]}), "secrets: invalid type: sequence, expected a map"),
+            (
+                json!({"type": "form", "fields": [{"name": "a"}, {"kind": "hunter2"}]}),
+                "fields[1].kind: unknown variant",
+            ),
             (json!({"type": "bearer", "whsec_hunter2": ""}), "unknown field `<redacted>`"),
             (json!({"type": "basic", "password": "hunter2"}), "missing field `username`"),
         ] {
             let Err(error) = parse_json::<Spec>(body.to_string().as_bytes()) else { panic!("{body}") };
             let message = error.detail().message;
             assert!(message.starts_with(&format!("malformed request body: {expected}")), "{message}");
-            assert!(!message.contains("hunter"), "{message}");
+            assert!(!message.contains("hunter") && !message.contains("2222"), "{message}");
         }
     }
 }
