@@ -2,14 +2,16 @@
 //!
 //! [`CredentialSpec`] is the body of `PUT /api/v1/credentials/{name}`.
 
+mod fault;
+
 use std::collections::BTreeMap;
 
-use forebay_core::model::redact::quotable;
 use forebay_core::model::url::HostPattern;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
+use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::OAuth2Spec;
@@ -193,25 +195,10 @@ impl CredentialSpec {
     ///
     /// # Errors
     ///
-    /// Fails unless they fit its `type`. The error names the key whose value is wrong, if that is safe to quote. It may
-    /// quote the value.
+    /// Fails unless they fit its `type`. The error has the path to the wrong value, as far as that is safe to quote. It
+    /// never quotes a value.
     pub fn parse(keys: &Value) -> serde_json::Result<Self> {
-        let error = match Self::deserialize(keys) {
-            Err(error) if !error.to_string().starts_with("missing field") => error,
-            result => return result,
-        };
-        // Serde buffers a tagged enum, which loses the path to the error. So each key is tried alone.
-        let reason = error.to_string();
-        let fails_alone = |key: &str| {
-            let mut alone = json!({"type": keys["type"]});
-            alone[key] = keys[key].clone();
-            Self::deserialize(&alone).is_err_and(|other| other.to_string() == reason)
-        };
-        let names = keys.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
-        match std::iter::once("type").chain(names).find(|key| fails_alone(key)) {
-            Some(key) if quotable(key) == key => Err(serde::de::Error::custom(format_args!("{key}: {reason}"))),
-            _ => Err(error),
-        }
+        fault::parse(keys).map_err(|fault| serde_json::Error::custom(fault.explain(keys)))
     }
 
     /// Returns the form, if this is one.

@@ -354,7 +354,6 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
     }
     merge(&mut keys, patch);
     convert_whole_floats(&mut keys);
-    // The stored keys are valid, so an error can only quote the patch.
     CredentialSpec::parse(&keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
 }
 

@@ -93,7 +93,7 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
     for (_, value) in keys.iter_mut().filter(|(key, _)| !TEMPLATE_KEYS.contains(&key.as_str())) {
         substitute(value, &values, &mut unknown);
     }
-    // Serde's message could quote a value, so it comes from the keys as the operator has written them.
+    // Parsing the keys as the operator has written them tells the operator's mistakes from the customer's.
     let parse = |keys| CredentialSpec::parse(&json!(keys));
     parse(&form.credential).map_err(|error| invalid(format!("`credential` is invalid: {error}")))?;
     let mut spec = parse(&keys).map_err(|_| invalid("the fields do not fit `credential`"))?;
