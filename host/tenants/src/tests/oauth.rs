@@ -342,6 +342,33 @@ async fn patch_cannot_move_only_some_endpoints_of_a_server() {
 }
 
 #[tokio::test]
+async fn patch_cannot_remove_a_misspelled_key() {
+    let cluster = Cluster::new().await;
+    let client = json!({
+        "type": "oauth2", "client_id": "c", "client_secret": "s", "token_url": "https://crm.example/token",
+        "secret_params": {"api_key": "0123456789abcdef"},
+    });
+    cluster.set("acme", client).await;
+    let patch = async |tenant: &str, keys: Value| {
+        let change = Change::Patch(keys.as_object().unwrap());
+        cluster.hosts[0].credentials.submit(&id(tenant), change, Author::Operator { force: false }).await
+    };
+    // A key of the type can be removed even if it is not set.
+    patch("acme", json!({"label": null, "revoke_url": null, "secret_params": {"api_key": null}})).await.unwrap();
+    let form = json!({"type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"}});
+    cluster.set("", form).await;
+    for (tenant, keys, expected) in [
+        ("acme", json!({"client_secrte": null}), "unknown field `client_secrte`"),
+        ("acme", json!({"whsec_hunter2": null}), "unknown field `<redacted>`"),
+        ("acme", json!({"secret_params": {"api_kye": null}}), "`secret_params` has no entry `api_kye`"),
+        ("", json!({"credential": {"tokne": null}}), "unknown field `tokne`"),
+    ] {
+        let error = patch(tenant, keys).await.unwrap_err();
+        assert!(matches!(&error, TenantError::Invalid(reason) if reason.contains(expected)), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn fingerprint_changes_with_a_new_grant_but_not_with_a_refresh() {
     let cluster = Cluster::new().await;
     let endpoint = token_endpoint([reply(200, "access_token=a1"), reply(200, "access_token=a2")]).await;
