@@ -11,7 +11,7 @@ use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use crate::OAuth2Spec;
@@ -199,6 +199,20 @@ impl CredentialSpec {
     /// never quotes a value.
     pub fn parse(keys: &Value) -> serde_json::Result<Self> {
         fault::parse(keys).map_err(|fault| serde_json::Error::custom(fault.explain(keys)))
+    }
+
+    /// Checks the name of a key, whatever its value.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `kind` is a type of credential that has no such key.
+    pub fn check_key(kind: &str, key: &str) -> serde_json::Result<()> {
+        let mut keys = json!({"type": kind});
+        keys[key] = Value::Null;
+        match fault::parse(&keys) {
+            Err(unknown @ fault::Fault::UnknownKey { .. }) => Err(serde_json::Error::custom(unknown)),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the form, if this is one.

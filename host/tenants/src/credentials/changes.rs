@@ -8,6 +8,7 @@
 //! through a link both pass [`Credentials::with_grant`].
 
 use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec, convert_whole_floats};
+use forebay_core::model::redact::quotable;
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
@@ -347,6 +348,7 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
         }
     }
     let mut keys = serde_json::json!(old.spec);
+    check_removals(&keys, patch)?;
     check_endpoints(&keys, patch)?;
     // A form has the keys of its client in a table.
     if let Some(Value::Object(patch)) = patch.get("credential") {
@@ -355,6 +357,28 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
     merge(&mut keys, patch);
     convert_whole_floats(&mut keys);
     CredentialSpec::parse(&keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
+}
+
+/// Fails if `patch` removes a key that the credential's type lacks, or an entry that a map of `stored` lacks. The API
+/// never returns secrets, so nothing else would show that a misspelled name has left one in place.
+fn check_removals(stored: &Value, patch: &Map<String, Value>) -> Result<(), TenantError> {
+    let kind = patch.get("type").unwrap_or(&stored["type"]).as_str().unwrap_or_default();
+    for (key, value) in patch {
+        match value {
+            Value::Null if stored.get(key).is_none() => {
+                CredentialSpec::check_key(kind, key).map_err(|error| invalid(format!("invalid change: {error}")))?;
+            }
+            Value::Object(patch) if key == "credential" => check_removals(&stored[key], patch)?,
+            Value::Object(entries) => {
+                let absent = entries.iter().find(|(name, value)| value.is_null() && stored[key].get(*name).is_none());
+                if let Some((name, _)) = absent {
+                    return Err(invalid(format!("`{}` has no entry `{}` to remove", quotable(key), quotable(name))));
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Fails if `patch` moves a client to another server, but leaves an endpoint of `stored` that would get its tokens.
