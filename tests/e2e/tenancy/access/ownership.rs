@@ -121,6 +121,16 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn misspelled_setting_cannot_be_removed() -> anyhow::Result<()> {
+    let (_harness, root) = start(&["scripted"], "").await?;
+    let settings = "PATCH packs/scripted/settings/demo";
+    let refusal = root.expect(422, settings, json!({"overrides": {"vaule": null}})).await;
+    assert!(refusal.to_string().contains("has no setting `vaule`"), "{refusal}");
+    root.expect(200, settings, json!({"overrides": {"value": null}})).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_an_operator_repairs_a_damaged_document() -> anyhow::Result<()> {
     let (mut harness, root) = start(&["scripted"], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
