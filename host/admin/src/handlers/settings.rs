@@ -48,10 +48,17 @@ async fn modify(
     JsonBody(api::SettingsUpdate { overrides }): JsonBody<api::SettingsUpdate>,
 ) -> Reply<api::PackSettings> {
     let services = deps.synced_services().await?;
-    // The stored overrides are not read here, so that an operator can replace damaged ones.
     let defaults = find_defaults(&services, &pack, &tenant)?;
-    // Null removes an override. That is allowed for any name, since the active manifest may no longer declare it.
-    if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
+    // Null removes an override, even one that the active manifest no longer declares. Damaged overrides may have any
+    // name, and an operator must be able to replace them.
+    let stored = services.resources().settings(&tenant, &pack);
+    let is_stored = |name: &str| match &stored {
+        Ok(stored) => stored.as_ref().is_some_and(|stored| stored.contains_key(name)),
+        Err(_) => true,
+    };
+    let unknown =
+        overrides.iter().find(|(name, value)| !defaults.contains_key(*name) && (value.is_some() || !is_stored(name)));
+    if let Some((name, _)) = unknown {
         let name = quotable(name);
         let declared = Vec::from_iter(defaults.into_keys()).join(", ");
         return Err(ApiError::Unprocessable(format!(
