@@ -8,7 +8,6 @@
 //! through a link both pass [`Credentials::with_grant`].
 
 use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec, convert_whole_floats};
-use forebay_core::model::redact::quotable;
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
@@ -359,8 +358,10 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
     CredentialSpec::parse(&keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
 }
 
-/// Fails if `patch` removes a key that the credential's type lacks, or an entry that a map of `stored` lacks. The API
-/// never returns secrets, so nothing else would show that a misspelled name has left one in place.
+/// Fails if `patch` removes a key that the credential's type lacks. The API never returns secrets, so nothing else
+/// would show that a misspelled name has left one in place.
+///
+/// The entries of a map can have any name, and their removal must be safe to repeat.
 fn check_removals(stored: &Value, patch: &Map<String, Value>) -> Result<(), TenantError> {
     let kind = patch.get("type").unwrap_or(&stored["type"]).as_str().unwrap_or_default();
     for (key, value) in patch {
@@ -369,12 +370,6 @@ fn check_removals(stored: &Value, patch: &Map<String, Value>) -> Result<(), Tena
                 CredentialSpec::check_key(kind, key).map_err(|error| invalid(format!("invalid change: {error}")))?;
             }
             Value::Object(patch) if key == "credential" => check_removals(&stored[key], patch)?,
-            Value::Object(entries) => {
-                let absent = entries.iter().find(|(name, value)| value.is_null() && stored[key].get(*name).is_none());
-                if let Some((name, _)) = absent {
-                    return Err(invalid(format!("`{}` has no entry `{}` to remove", quotable(key), quotable(name))));
-                }
-            }
             _ => {}
         }
     }

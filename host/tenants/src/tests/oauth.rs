@@ -353,14 +353,15 @@ async fn patch_cannot_remove_a_misspelled_key() {
         let change = Change::Patch(keys.as_object().unwrap());
         cluster.hosts[0].credentials.submit(&id(tenant), change, Author::Operator { force: false }).await
     };
-    // A key of the type can be removed even if it is not set.
-    patch("acme", json!({"label": null, "revoke_url": null, "secret_params": {"api_key": null}})).await.unwrap();
+    // A removal can be repeated.
+    for _ in 0..2 {
+        patch("acme", json!({"label": null, "revoke_url": null, "secret_params": {"api_key": null}})).await.unwrap();
+    }
     let form = json!({"type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"}});
     cluster.set("", form).await;
     for (tenant, keys, expected) in [
         ("acme", json!({"client_secrte": null}), "unknown field `client_secrte`"),
         ("acme", json!({"whsec_hunter2": null}), "unknown field `<redacted>`"),
-        ("acme", json!({"secret_params": {"api_kye": null}}), "`secret_params` has no entry `api_kye`"),
         ("", json!({"credential": {"tokne": null}}), "unknown field `tokne`"),
     ] {
         let error = patch(tenant, keys).await.unwrap_err();
