@@ -60,7 +60,7 @@ Examples:
   forebay-bench claim --json
   forebay-bench tenants
   forebay-bench tenant-scale
-  forebay-bench hostile --pack github.fpk
+  forebay-bench hostile --pack github.fpk --scripted scripted.fpk
   forebay-bench guest --pack github.fpk
   forebay-bench drr --check
   forebay-bench timeline
