@@ -115,3 +115,25 @@ async fn oversized_body_is_rejected() {
     let response = server.post(path, &" ".repeat(crate::operation::REQUEST_BYTES_MAX + 1)).await;
     assert_eq!(response.status, 413);
 }
+
+#[tokio::test]
+async fn audit_log_quotes_nothing_from_a_refused_body_with_secrets() {
+    let server = TestServer::start().await;
+    let requests = [
+        ("PUT", "credentials/z?shared=true", r#"{"type": "hunter2"}"#),
+        ("PUT", "credentials/z?shared=true", r#"{"preset": "hunter2"}"#),
+        ("PATCH", "credentials/z?shared=true", r#"{"hunter2": null, "force": "hunter2"}"#),
+        ("PUT", "connections/crm?tenant=acme", r#"{"hunter2": 1, "connection": "hunter2"}"#),
+        ("PUT", "tenants/acme/secrets/z", r#"{"hunter2": ""}"#),
+        ("PUT", "destinations/z", r#"{"preset": "hunter2"}"#),
+        ("PATCH", "destinations/z", r#"{"hunter2": "", "rate_limit": ["hunter2"]}"#),
+    ];
+    for (method, path, body) in requests {
+        let headers = [("content-type", "application/json")];
+        let response = server.request(method, &format!("/api/v1/{path}"), &headers, body).await;
+        assert!(!response.status.is_success(), "{method} {path}");
+    }
+    let audit = server.get("/api/v1/audit").await.json().unwrap();
+    assert_eq!(audit["items"].as_array().unwrap().len(), requests.len());
+    assert!(!audit.to_string().contains("hunter2"), "{audit}");
+}
