@@ -15,6 +15,8 @@
 //! - Text is recorded only if the operation lists it in [`Operation::audit_values`]. Until the handler has accepted
 //!   it, whatever resembles a misplaced secret is redacted too. The body's other numbers and booleans are recorded once
 //!   the handler has accepted them, since a secret is never of those types.
+//! - A short secret resembles nothing. So if an operation [carries secrets](Operation::carries_secrets), its body adds
+//!   only the names of listed fields, with their booleans and nulls, until the handler has accepted it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,8 +70,8 @@ pub(crate) struct Audit<'a> {
     entry: AuditEntry,
     /// The tenant whose token made the request.
     caller: Option<TenantName>,
-    /// The numbers and booleans among the body's fields.
-    scalars: Map<String, Value>,
+    /// The details that are added if the handler accepts the request.
+    deferred: Map<String, Value>,
 }
 
 impl<'a> Audit<'a> {
@@ -95,9 +97,9 @@ impl<'a> Audit<'a> {
             status: None,
         };
         let mut audit =
-            Self { store: &deps.store, operation, entry, caller: caller.tenant.clone(), scalars: Map::new() };
+            Self { store: &deps.store, operation, entry, caller: caller.tenant.clone(), deferred: Map::new() };
         let Query(query) = Query::<Map<String, Value>>::try_from_uri(&parts.uri).unwrap_or_default();
-        audit.add(query.into_iter().filter(|(name, _)| operation.has_query_parameter(name)));
+        audit.entry.details = audit.describe(query.into_iter().filter(|(name, _)| operation.has_query_parameter(name)));
         Some(audit)
     }
 
@@ -109,8 +111,17 @@ impl<'a> Audit<'a> {
             self.entry.tenant = self.batch_owner(ids).await?;
         }
         let scalars = fields.iter().filter(|(_, value)| value.is_number() || value.is_boolean());
-        self.scalars = scalars.map(|(name, value)| (quotable(name), value.clone())).collect();
-        self.add(fields);
+        let scalars = Vec::from_iter(scalars.map(|(name, value)| (quotable(name), value.clone())));
+        let mut details = self.describe(fields);
+        if self.operation.has_secrets {
+            self.deferred = details.clone();
+            details.retain(|name, _| self.is_listed(name));
+            for value in details.values_mut().filter(|value| !value.is_boolean() && !value.is_null()) {
+                *value = OMITTED.into();
+            }
+        }
+        self.deferred.extend(scalars);
+        self.entry.details.extend(details);
         let unavailable =
             |error| StoreError::Unavailable(format!("the request was not audited, so nothing changed: {error}"));
         self.store.audit().save(self.redacted(), self.caller.clone()).await.map_err(unavailable)?;
@@ -127,7 +138,7 @@ impl<'a> Audit<'a> {
     pub(crate) async fn finish(mut self, status: StatusCode) {
         self.entry.status = Some(status.as_u16());
         let entry = if status.is_success() {
-            self.entry.details.extend(self.scalars);
+            self.entry.details.extend(self.deferred);
             self.entry
         } else {
             self.redacted()
@@ -191,14 +202,18 @@ impl<'a> Audit<'a> {
         Ok(if owners.len() == 1 { owners.pop_first() } else { None })
     }
 
-    /// Adds query parameters or body fields to the entry, without the values that the operation does not list.
-    fn add(&mut self, fields: impl IntoIterator<Item = (String, Value)>) {
+    /// Returns query parameters or body fields as details, without the values that the operation does not list.
+    fn describe(&self, fields: impl IntoIterator<Item = (String, Value)>) -> Map<String, Value> {
+        let mut details = Map::new();
         for (name, value) in fields.into_iter().filter(|(name, _)| name != "tenant") {
-            let is_listed = self.operation.audit.unwrap_or_default().contains(&name.as_str());
-            self.entry
-                .details
-                .insert(quotable(&name), if is_listed || value.is_null() { value } else { OMITTED.into() });
+            let is_shown = self.is_listed(&name) || value.is_null();
+            details.insert(quotable(&name), if is_shown { value } else { OMITTED.into() });
         }
+        details
+    }
+
+    fn is_listed(&self, name: &str) -> bool {
+        self.operation.audit.unwrap_or_default().contains(&name)
     }
 
     /// Returns a copy of the entry in which every path segment or value that looks like a secret is masked.

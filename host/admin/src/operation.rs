@@ -77,6 +77,8 @@ pub(crate) struct Operation {
     pub(crate) is_large: bool,
     /// Body fields and query parameters whose values the audit log records, or `None` if calls are not audited.
     pub(crate) audit: Option<&'static [&'static str]>,
+    /// Whether the body can hold secrets.
+    pub(crate) has_secrets: bool,
 }
 
 /// A query parameter or body field that only some of an operation's callers may set.
@@ -255,6 +257,7 @@ impl Operation {
             timeout: DEFAULT_TIMEOUT,
             is_large: false,
             audit: is_change.then_some(&[]),
+            has_secrets: false,
         }
     }
 
@@ -363,6 +366,12 @@ impl Operation {
     /// A `GET` is audited only if it declares this, which it must if it returns payloads.
     pub(crate) fn audit_values(self, names: &'static [&'static str]) -> Self {
         Self { audit: Some(names), ..self }
+    }
+
+    /// Declares that the body can hold secrets. One may be in the wrong place, so the audit log records no text from
+    /// the body unless the handler accepts it.
+    pub(crate) fn carries_secrets(self) -> Self {
+        Self { has_secrets: true, ..self }
     }
 
     /// Exempts an operation from the audit log, because it is called once per message.

@@ -45,6 +45,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .option("api_url", Role::Admin, Scope::Host)
             .option("variables", Role::Admin, Scope::Host)
             .audit_values(&["connection"])
+            .carries_secrets()
             .summary("Connects a tenant with the fields of an app's form")
             .description(
                 "A key that the provider rejects gets a `422`, and changes nothing. The error's `reason` says why a key \

@@ -40,6 +40,7 @@ pub(super) fn operations() -> Vec<Operation> {
         put("/api/v1/credentials/{name}", "set_credential", set)
             .requires(Role::Admin, Scope::Tenant)
             .audit_values(&["type", "preset", "force"])
+            .carries_secrets()
             .summary("Creates or replaces a credential or an app")
             .description(
                 "An app is a shared `form`, or a shared `oauth2` client with an `authorize_url`. An OAuth2 grant \
@@ -51,6 +52,7 @@ pub(super) fn operations() -> Vec<Operation> {
         patch("/api/v1/credentials/{name}", "patch_credential", update)
             .requires(Role::Admin, Scope::Tenant)
             .audit_values(&["force"])
+            .carries_secrets()
             .summary("Changes some keys of a credential, for example to rotate its secret")
             .description("The body is a JSON merge patch of the keys that `PUT` takes. Null restores a key's default.")
             .errors(&[codes::CONFLICT]),

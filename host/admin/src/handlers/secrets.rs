@@ -22,6 +22,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Lists a tenant's stored secrets by name"),
         put("/api/v1/tenants/{tenant}/secrets/{name}", "set_secret", set)
             .requires(Role::Admin, Scope::Tenant)
+            .carries_secrets()
             .summary("Stores a verification or signing secret")
             .description("An operator's takes precedence over a file of the same name. A tenant can replace neither.")
             .errors(&[codes::CONFLICT]),
