@@ -279,3 +279,23 @@ fn find_reader<'m>(name: &str, manifest: &'m Manifest) -> Result<&'m Reader, Fai
         bad_output(format!("reader `{name:.80}` is not in the manifest's `readers` [{}]", declared.join(", ")))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::model::step::StepError;
+
+    use super::*;
+
+    #[test]
+    fn uncaught_change_of_account_keeps_its_class() {
+        let class = |reason: String| convert_failure(types::Failure::Reject(reason)).class;
+        for error in [StepError::account_changed(), StepError::disconnected()] {
+            let reason = format!("step 2 (GET to `crm`) failed: {}", error.message);
+            assert_eq!(class(reason.clone()), FailureClass::AccountChanged);
+            // A child can have another connection than its parent.
+            let of_parent = format!("step 0 (child) failed: the child run_1 failed (account_changed): {reason}");
+            assert_eq!(class(of_parent), FailureClass::Rejected);
+        }
+        assert_eq!(class("step 2 (GET to `crm`) failed: status 404".to_owned()), FailureClass::Rejected);
+    }
+}
