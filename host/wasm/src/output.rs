@@ -132,11 +132,20 @@ pub(super) fn convert_failure(failure: types::Failure) -> Failure {
         types::Failure::Retry(retry) | types::Failure::RetryStep((_, retry)) => {
             (FailureClass::Retry { delay: retry.delay.map(Duration::from_millis) }, retry.reason)
         }
+        types::Failure::Reject(reason) if is_change_of_account(&reason) => (FailureClass::AccountChanged, reason),
         types::Failure::Reject(reason) | types::Failure::Cancelled(reason) => (FailureClass::Rejected, reason),
         types::Failure::InvalidInput(reason) => (FailureClass::InvalidInput, reason),
         types::Failure::Other(reason) => (FailureClass::Retry { delay: None }, reason),
     };
     Failure::new(class, if reason.is_empty() { "the guest gave no reason".to_owned() } else { reason })
+}
+
+/// Returns `true` if `reason` reports a step that was refused after a change of account.
+///
+/// The SDKs report an uncaught error as the rejection `step N (LABEL) failed: MESSAGE`. A guest sees this error as
+/// `refused`, so only its message identifies it.
+fn is_change_of_account(reason: &str) -> bool {
+    reason.split_once(") failed: ").is_some_and(|(_, message)| message.starts_with("account_changed: "))
 }
 
 pub(super) fn check_output_size(bytes: usize, manifest: &Manifest) -> Result<(), Failure> {
