@@ -9,7 +9,7 @@ use std::time::Duration;
 use forebay_api::{self as api, StepState};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::MessageState;
-use forebay_core::model::step::StepKind;
+use forebay_core::model::step::{StepError, StepKind};
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
@@ -52,11 +52,15 @@ fn format_exchange(step: &api::JournalStep) -> String {
             text += "  (the headers and the body are hidden from this token)\n";
         }
     } else if let Some(error) = &step.error {
-        let _ = writeln!(text, "\nerror: {}: {}", error.kind, sanitize_indented(&error.message, 2));
+        let _ = writeln!(text, "\nerror: {}", sanitize_indented(&format_error(error), 2));
     } else if step.finished_at.is_none() {
         text += "\nno response yet\n";
     }
     text
+}
+
+fn format_error(error: &StepError) -> String {
+    format!("{}: {}", error.kind, error.message)
 }
 
 fn format_part(title: &str, headers: &[api::HeaderValue], body: &api::Body) -> String {
@@ -91,7 +95,7 @@ pub(crate) fn format_ending(step: &api::Step) -> Option<String> {
         _ if step.refused => "refused, because the run was cancelled".to_owned(),
         // The flow has stopped waiting for the step, as when it has lost a race, so this is not shown as a failure.
         (_, StepState::Withdrawn, Some(error)) => error.message.clone(),
-        (.., Some(error)) => format!("{}: {}", error.kind, error.message),
+        (.., Some(error)) => format_error(error),
         (StepKind::Timer, ..) => "fired".to_owned(),
         // A step that writes records has a status only if one of its conditions was not met.
         (StepKind::Records, ..) if step.status.is_some() => "conflict, so nothing was written".to_owned(),
@@ -142,5 +146,17 @@ fn format_duration(duration: Duration) -> String {
         1..60 => format!("{:.1} s", duration.as_secs_f64()),
         seconds @ 60..3_600 => format!("{} min {} s", seconds / 60, seconds % 60),
         seconds => format!("{} h {} min", seconds / 3_600, seconds / 60 % 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_its_kind_once() {
+        let error = StepError::account_changed();
+        assert_eq!(format_error(&error), error.message);
+        assert_eq!(format_error(&StepError::run_cancelled()), "run_cancelled: the run was cancelled");
     }
 }
