@@ -59,8 +59,10 @@ fn format_exchange(step: &api::JournalStep) -> String {
     text
 }
 
+/// Formats the kind and the message, which may start with the kind itself.
 fn format_error(error: &StepError) -> String {
-    format!("{}: {}", error.kind, error.message)
+    let prefix = format!("{}: ", error.kind);
+    format!("{prefix}{}", error.message.strip_prefix(prefix.as_str()).unwrap_or(&error.message))
 }
 
 fn format_part(title: &str, headers: &[api::HeaderValue], body: &api::Body) -> String {
