@@ -65,6 +65,8 @@ fn errors_and_help_never_echo_credentials() -> anyhow::Result<()> {
         ("status --token=hunter", "unexpected argument '--token'"),
         ("destination set crm whsec_hunter", "KEY=VALUE"),
         ("destination set crm hunter2Hunter2hunter2==", "KEY=VALUE"),
+        ("destination set crm hunter2==", "KEY=VALUE"),
+        ("destination set crm hunter2A=", "KEY=VALUE"),
         ("secret set github hunter --tenant acme", "standard input"),
         ("credential set crm --tenant acme bearer token=@hunter", "`token=@`"),
         ("destination set url=https://a.example/hunter weight=1", "destination name"),
