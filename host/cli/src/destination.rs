@@ -18,7 +18,7 @@ use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_fields, join_any, optional, sanitize};
 use super::search;
-use super::usage::NotAPair;
+use super::usage::{NotAPair, is_padded_base64};
 
 /// Subcommands of `forebay destination`.
 #[derive(Debug, Subcommand)]
@@ -175,7 +175,8 @@ enum PendingPolicy {
 /// Parses `KEY=VALUE`, converting the value to the key's type. Validation is left to the host.
 fn parse_setting(text: &str) -> Result<(String, Value), NotAPair> {
     // A secret in base64 can end with `=`, and the host would quote it as an unknown key.
-    let (key, value) = text.split_once('=').filter(|(key, _)| !may_be_credential(key)).ok_or(NotAPair)?;
+    let (key, value) =
+        text.split_once('=').filter(|(key, _)| !may_be_credential(key) && !is_padded_base64(text)).ok_or(NotAPair)?;
     Ok((key.to_owned(), parse_destination_value(key, value)))
 }
 

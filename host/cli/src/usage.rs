@@ -20,12 +20,19 @@ pub(super) fn report(error: &clap::Error) -> ExitCode {
     });
     // Ignore a broken pipe.
     let _ = match rejected {
-        Some(ContextValue::String(value)) if may_be_credential(value) => {
+        Some(ContextValue::String(value)) if may_be_credential(value) || is_padded_base64(value) => {
             io::stderr().write_all(error.to_string().replace(value, "<redacted>").as_bytes())
         }
         _ => error.print(),
     };
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE))
+}
+
+/// Returns `true` if `text` looks more like base64 with padding than like a lowercase key with an empty value.
+pub(super) fn is_padded_base64(text: &str) -> bool {
+    let data = text.trim_end_matches('=');
+    let has_capital = data.bytes().any(|byte| byte.is_ascii_uppercase());
+    !data.is_empty() && !data.contains('=') && (text.ends_with("==") || (text.ends_with('=') && has_capital))
 }
 
 /// An argument does not have the form `KEY=VALUE`.

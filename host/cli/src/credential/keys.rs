@@ -132,7 +132,7 @@ impl Keys<'_> {
         let mut document = Map::new();
         for &(path, text) in pairs {
             let (name, entry) = path.split_once('.').map_or((path, None), |(name, entry)| (name, Some(entry)));
-            let schema = self.schemas.get(name).ok_or_else(|| self.unknown(name))?;
+            let schema = self.schemas.get(name).ok_or_else(|| self.unknown(name, text))?;
             // A mistyped argument may contain a secret, so errors quote only a form of it that is safe to show.
             let path = quotable(path);
             let text = match text.strip_prefix('@') {
@@ -160,11 +160,18 @@ impl Keys<'_> {
         Ok(document)
     }
 
-    fn unknown(&self, name: &str) -> CliError {
+    fn unknown(&self, name: &str, value: &str) -> CliError {
         let hint = match closest(name, &Vec::from_iter(self.schemas.keys().map(String::as_str))) {
             Some(similar) => format!("did you mean `{similar}`?"),
             None => "see --help".to_owned(),
         };
+        // The argument may be a secret in base64, whose padding has been taken for the separator.
+        if value.bytes().all(|byte| byte == b'=') {
+            let kind = self.kind;
+            return CliError::Usage(format!(
+                "the type {kind} has no such key, and secrets go on standard input: {hint}"
+            ));
+        }
         CliError::Usage(format!("the type {} has no key `{}`: {hint}", self.kind, quotable(name)))
     }
 }
