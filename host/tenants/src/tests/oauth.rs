@@ -342,6 +342,16 @@ async fn patch_cannot_move_only_some_endpoints_of_a_server() {
 }
 
 #[tokio::test]
+async fn form_accepts_a_whole_float_in_its_credential() {
+    let cluster = Cluster::new().await;
+    let client = json!({
+        "type": "oauth2", "client_id": "c", "client_secret": "{key}", "token_url": "https://crm.example/token",
+        "token_lifetime_s": 5000.0,
+    });
+    cluster.set("", json!({"type": "form", "fields": [{"name": "key"}], "credential": client})).await;
+}
+
+#[tokio::test]
 async fn patch_cannot_remove_a_misspelled_key() {
     let cluster = Cluster::new().await;
     let client = json!({
