@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use forebay_api::{CredentialSpec, FieldKind, FormField, FormSpec};
+use forebay_api::{CredentialSpec, FieldKind, FormField, FormSpec, convert_whole_floats};
 use forebay_core::model::redact::quotable;
 use serde_json::{Value, json};
 
@@ -81,6 +81,17 @@ pub(super) fn check_variables(form: &FormSpec, given: &BTreeMap<String, String>)
     }
 }
 
+/// Checks the keys of the form's `credential` and their types, before any field is filled in.
+pub(super) fn check_credential(form: &FormSpec) -> Result<(), TenantError> {
+    parse(&form.credential).map(drop).map_err(|error| invalid(format!("`credential` is invalid: {error}")))
+}
+
+fn parse(keys: &BTreeMap<String, Value>) -> serde_json::Result<CredentialSpec> {
+    let mut keys = json!(keys);
+    convert_whole_floats(&mut keys);
+    CredentialSpec::parse(&keys)
+}
+
 /// Returns the credential that `stored` fields make. They are checked again, because the form may have changed.
 pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, TenantError> {
     let mut values = Variables::new();
@@ -94,8 +105,7 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
         substitute(value, &values, &mut unknown);
     }
     // Parsing the keys as the operator has written them tells the operator's mistakes from the customer's.
-    let parse = |keys| CredentialSpec::parse(&json!(keys));
-    parse(&form.credential).map_err(|error| invalid(format!("`credential` is invalid: {error}")))?;
+    check_credential(form)?;
     let mut spec = parse(&keys).map_err(|_| invalid("the fields do not fit `credential`"))?;
     // An OAuth2 client has placeholders of its own.
     if let (Some(name), None) = (unknown.first(), spec.oauth2()) {
