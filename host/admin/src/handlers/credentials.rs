@@ -400,7 +400,7 @@ mod tests {
             ),
             (
                 json!({"type": "oauth2", "jwt_lifetime_s": -2222}),
-                "jwt_lifetime_s: invalid value: integer, expected u32",
+                "jwt_lifetime_s: invalid value: integer, expected a whole number from 1 to 4294967295",
             ),
             (json!({"type": "template", "secrets": {"a": "", "b": 2222}}), "secrets.b: invalid type: integer"),
             (json!({"type": "template", "secrets": {"whsec_hunter2": 2222}}), "secrets: invalid type: integer"),
