@@ -72,11 +72,11 @@ impl Error for Fault {
     }
 
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        Self::Invalid(format!("invalid type: {}, expected {expected}", type_name(found)))
+        Self::Invalid(format!("invalid type: {}, expected {}", type_name(found), describe(expected)))
     }
 
     fn invalid_value(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        Self::Invalid(format!("invalid value: {}, expected {expected}", type_name(found)))
+        Self::Invalid(format!("invalid value: {}, expected {}", type_name(found), describe(expected)))
     }
 
     fn unknown_variant(_: &str, known: &'static [&'static str]) -> Self {
@@ -90,6 +90,12 @@ impl Error for Fault {
     fn missing_field(key: &'static str) -> Self {
         Self::MissingKey(key)
     }
+}
+
+/// Puts `expected` in plain words. A credential's only integers are lifetimes, which must not be zero.
+fn describe(expected: &dyn Expected) -> String {
+    let text = expected.to_string();
+    if text == "u32" { format!("a whole number from 1 to {}", u32::MAX) } else { text }
 }
 
 fn type_name(found: Unexpected<'_>) -> &'static str {
