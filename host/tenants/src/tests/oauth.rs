@@ -352,6 +352,14 @@ async fn form_accepts_a_whole_float_in_its_credential() {
 }
 
 #[tokio::test]
+async fn form_reports_a_wrong_type_before_an_unused_field() {
+    let cluster = Cluster::new().await;
+    let form = json!({"type": "form", "fields": [{"name": "token"}], "credential": {"type": "bearer", "token": 5}});
+    let error = submit(&cluster.hosts[0], "", form).await.unwrap_err();
+    assert!(matches!(&error, TenantError::Invalid(reason) if reason.contains("token: invalid type")), "{error}");
+}
+
+#[tokio::test]
 async fn patch_cannot_remove_a_misspelled_key() {
     let cluster = Cluster::new().await;
     let client = json!({
@@ -372,7 +380,7 @@ async fn patch_cannot_remove_a_misspelled_key() {
     for (tenant, keys, expected) in [
         ("acme", json!({"client_secrte": null}), "unknown field `client_secrte`"),
         ("acme", json!({"whsec_hunter2": null}), "unknown field `<redacted>`"),
-        ("", json!({"credential": {"tokne": null}}), "unknown field `tokne`"),
+        ("", json!({"credential": {"tokne": null}}), "in `credential`, unknown field `tokne`"),
     ] {
         let error = patch(tenant, keys).await.unwrap_err();
         assert!(matches!(&error, TenantError::Invalid(reason) if reason.contains(expected)), "{error}");
