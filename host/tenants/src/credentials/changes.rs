@@ -347,7 +347,7 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
         }
     }
     let mut keys = serde_json::json!(old.spec);
-    check_removals(&keys, patch)?;
+    check_removals(&keys, patch, "")?;
     check_endpoints(&keys, patch)?;
     // A form has the keys of its client in a table.
     if let Some(Value::Object(patch)) = patch.get("credential") {
@@ -361,15 +361,16 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
 /// Fails if `patch` removes a key that the credential's type lacks. The API never returns secrets, so nothing else
 /// would show that a misspelled name has left one in place.
 ///
-/// The entries of a map can have any name, and their removal must be safe to repeat.
-fn check_removals(stored: &Value, patch: &Map<String, Value>) -> Result<(), TenantError> {
+/// The entries of a map can have any name, and their removal must be safe to repeat. `place` precedes the reason.
+fn check_removals(stored: &Value, patch: &Map<String, Value>, place: &str) -> Result<(), TenantError> {
     let kind = patch.get("type").unwrap_or(&stored["type"]).as_str().unwrap_or_default();
     for (key, value) in patch {
         match value {
             Value::Null if stored.get(key).is_none() => {
-                CredentialSpec::check_key(kind, key).map_err(|error| invalid(format!("invalid change: {error}")))?;
+                CredentialSpec::check_key(kind, key)
+                    .map_err(|error| invalid(format!("invalid change: {place}{error}")))?;
             }
-            Value::Object(patch) if key == "credential" => check_removals(&stored[key], patch)?,
+            Value::Object(patch) if key == "credential" => check_removals(&stored[key], patch, "in `credential`, ")?,
             _ => {}
         }
     }

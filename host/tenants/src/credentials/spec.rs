@@ -84,12 +84,13 @@ fn validate_form(form: &FormSpec) -> Result<(), TenantError> {
     let subdomains = subdomains(form, &examples);
     validate_form_urls(form, &subdomains)?;
     validate_keys(form.into(), &subdomains)?;
+    if let Some(key) = CONSENT_KEYS.iter().find(|key| form.credential.contains_key(**key)) {
+        return Err(invalid(format!("`credential.{key}` cannot be set inside a form: remove it")));
+    }
+    fields::check_credential(form)?;
     let templates = json!([form.credential, form.check, form.api_url]).to_string();
     if let Some(unused) = examples.keys().find(|name| !templates.contains(&format!("{{{name}}}"))) {
         return Err(invalid(format!("the field `{unused}` is not used: put `{{{unused}}}` into `credential`")));
-    }
-    if let Some(key) = CONSENT_KEYS.iter().find(|key| form.credential.contains_key(**key)) {
-        return Err(invalid(format!("`credential.{key}` cannot be set inside a form: remove it")));
     }
     let example = fields::resolve(form, &examples)?.spec;
     match &example {
