@@ -17,6 +17,7 @@ use forebay_core::model::message::limits::{
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::RequestedRead;
+use forebay_core::model::step::StepError;
 use forebay_core::model::time::{Due, Timestamp};
 use http::Method;
 
@@ -142,10 +143,14 @@ pub(super) fn convert_failure(failure: types::Failure) -> Failure {
 
 /// Returns `true` if `reason` reports a step that was refused after a change of account.
 ///
-/// The SDKs report an uncaught error as the rejection `step N (LABEL) failed: MESSAGE`. A guest sees this error as
-/// `refused`, so only its message identifies it.
+/// The SDKs report an uncaught error as the rejection `step N (LABEL) failed: MESSAGE`, and may add its place in the
+/// source. A guest sees this error as `refused`, so only its message identifies it.
 fn is_change_of_account(reason: &str) -> bool {
-    reason.split_once(") failed: ").is_some_and(|(_, message)| message.starts_with("account_changed: "))
+    reason.split_once(") failed: ").is_some_and(|(_, message)| {
+        [StepError::account_changed(), StepError::disconnected()]
+            .iter()
+            .any(|error| message.starts_with(&error.message))
+    })
 }
 
 pub(super) fn check_output_size(bytes: usize, manifest: &Manifest) -> Result<(), Failure> {
@@ -291,20 +296,20 @@ fn find_reader<'m>(name: &str, manifest: &'m Manifest) -> Result<&'m Reader, Fai
 
 #[cfg(test)]
 mod tests {
-    use forebay_core::model::step::StepError;
-
     use super::*;
 
     #[test]
     fn uncaught_change_of_account_keeps_its_class() {
         let class = |reason: String| convert_failure(types::Failure::Reject(reason)).class;
         for error in [StepError::account_changed(), StepError::disconnected()] {
-            let reason = format!("step 2 (GET to `crm`) failed: {}", error.message);
+            let reason = format!("step 2 (GET to `crm`) failed: {} (at src/pack.ts:4)", error.message);
             assert_eq!(class(reason.clone()), FailureClass::AccountChanged);
             // A child can have another connection than its parent.
             let of_parent = format!("step 0 (child) failed: the child run_1 failed (account_changed): {reason}");
             assert_eq!(class(of_parent), FailureClass::Rejected);
         }
-        assert_eq!(class("step 2 (GET to `crm`) failed: status 404".to_owned()), FailureClass::Rejected);
+        for other in ["status 404", "account_changed: said a webhook"] {
+            assert_eq!(class(format!("step 2 (GET to `crm`) failed: {other}")), FailureClass::Rejected);
+        }
     }
 }
