@@ -129,15 +129,24 @@ async fn cursors_and_positions_reveal_nothing_of_other_tenants() -> anyhow::Resu
 /// one tenant's lines because of another's.
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_log_has_a_rate_per_tenant() -> anyhow::Result<()> {
-    let (harness, root) = start(&["scripted"], "[log]\nlevel = 'info,guest=info'\n").await?;
-    let round = json!({"seq": [{"repeat": {"times": 4_000, "op": {"log": "flood"}}}, {"sleep": 0}]});
-    script(&harness, &root, json!(vec![round; 8])).await?;
+    let settings = format!("[admin]\ntoken = '{ADMIN_TOKEN}'\n[log]\nlevel = 'info,guest=info'\n");
+    let mut harness = Harness::prepare(&["scripted"], &settings).await?;
+    // Writing the lines counts towards the deadline.
+    harness.deployment.host.env.push(("FOREBAY_FLOW_DEADLINE_MS", "300000".to_owned()));
+    harness.restart().await?;
+    let root = Client { address: harness.deployment.host.admin, token: ADMIN_TOKEN.to_owned() };
+    // With its escapes, such a line counts as 7,261 bytes. The burst of 2 MiB thus has 289, and a busy machine still
+    // exceeds the rate, which it would not with short lines.
+    let line = format!("flood{}", "\u{1}".repeat(1_000));
+    let round = json!({"seq": [{"repeat": {"times": 60, "op": {"log": line}}}, {"sleep": 0}]});
+    script(&harness, &root, json!(vec![round; 16])).await?;
     root.expect(200, "PATCH tenants/other", json!({})).await;
     let input = json!({"ops": vec![json!({"log": "neighbour"}); 500]});
     let request = json!({"pack": "scripted", "flow": "child", "input": input});
     root.expect(200, "POST runs?tenant=other&wait_ms=60000", request).await;
     let log = log(&harness);
-    assert!((4_000..32_000).contains(&log.matches("flood").count()) && log.contains("guest log rate exceeded"));
+    let written = log.matches("flood").count();
+    assert!((289..960).contains(&written) && log.contains("guest log rate exceeded"), "{written} lines");
     assert_eq!(log.matches("neighbour").count(), 500);
     Ok(())
 }
