@@ -321,16 +321,21 @@ async fn timed_out_projection_enqueue_retries_after_finish() {
     first.store.work().enqueue(webhook).await.unwrap();
     let (last, webhook) = projected_webhook(&second, "d-3");
     let mut holder = RawConnection::open(&first).await;
+    let mut watcher = RawConnection::open(&first).await;
     lock_rows(&mut holder, "SELECT id FROM lane").await;
     let both = join(second.store.work().enqueue(webhook), first.finish(&item, done(vec![])));
-    let unlock_after_timeouts = async {
-        // By the second timeout, the finish is certain to be waiting for the lock.
-        while second.store.attempts_and_conflicts().1 < 2 {
+    let unlock_after_retry = async {
+        wait_for_waiters(2, &mut watcher).await;
+        let earlier = conflicts(&first, &second);
+        while conflicts(&first, &second) == earlier {
             forebay_platform::env::sleep(TRX_CACHE).await;
         }
+        // The retry has to be waiting too. PostgreSQL lets a newcomer take a row that has just been unlocked, ahead of
+        // a waiter that has not woken yet.
+        wait_for_waiters(2, &mut watcher).await;
         holder.unlock().await;
     };
-    let ((stored, finished), ()) = join(both, unlock_after_timeouts).await;
+    let ((stored, finished), ()) = join(both, unlock_after_retry).await;
     assert!(matches!(stored, Ok(EnqueueOutcome::Stored { .. })), "{stored:?}");
     assert_eq!(finished, FinishOutcome::Applied);
     assert_eq!(projection(&first, active).await, ProjectionStatus::Finished);
