@@ -1,8 +1,8 @@
 //! What a lone webhook, step and run cost PostgreSQL, according to its log. A change that raises a count has to say why.
 //!
-//! The frequent polls are left out, because their number depends on time. Heartbeats and the other polls can only add to a
-//! count, so the test takes the lowest of many. The store's test `lone_run_takes_few_statements_and_commits_on_sqlite` has
-//! the counts of SQLite.
+//! Polls are left out, because their number depends on time: the frequent ones by name, and the others because some runs
+//! do without them. Heartbeats can only add to a count, so the test takes the lowest of many. The store's test
+//! `lone_run_takes_few_statements_and_commits_on_sqlite` has the counts of SQLite.
 
 use std::collections::HashMap;
 
@@ -64,8 +64,14 @@ impl Cost {
 }
 
 /// The statements of a transaction, or a read outside any with its guard.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Transaction(Vec<String>);
+
+impl Transaction {
+    fn has(&self, marker: &str) -> bool {
+        self.0.iter().any(|statement| statement.contains(marker))
+    }
+}
 
 /// Returns the transactions in the server's log, in the order in which they have ended, without [`POLLS`].
 fn transactions(server: &DatabaseServer) -> anyhow::Result<Vec<Transaction>> {
@@ -99,14 +105,19 @@ fn transactions(server: &DatabaseServer) -> anyhow::Result<Vec<Transaction>> {
 }
 
 fn positions(transactions: &[Transaction], marker: &str) -> Vec<usize> {
-    let is_marked = |index: &usize| transactions[*index].0.iter().any(|statement| statement.contains(marker));
-    (0..transactions.len()).filter(is_marked).collect()
+    (0..transactions.len()).filter(|index| transactions[*index].has(marker)).collect()
 }
 
-/// Returns the cheapest stretch from a transaction with `marker` up to the next one.
-fn cheapest_period<'t>(transactions: &'t [Transaction], marker: &str) -> Option<&'t [Transaction]> {
+/// Returns the cheapest stretch from a transaction with `marker` up to the next one, without the reads that another such
+/// stretch lacks. On a slow machine, every stretch has one poll or another.
+fn cheapest_period(transactions: &[Transaction], marker: &str) -> Option<Vec<Transaction>> {
     let starts = positions(transactions, marker);
-    starts.windows(2).map(|pair| &transactions[pair[0]..pair[1]]).min_by_key(|period| Cost::of(period))
+    let periods = Vec::from_iter(starts.windows(2).map(|pair| &transactions[pair[0]..pair[1]]));
+    let counts = |transaction: &&Transaction| {
+        transaction.has(WRITES) || periods.iter().all(|period| period.contains(transaction))
+    };
+    let counted = periods.iter().map(|period| Vec::from_iter(period.iter().filter(counts).cloned()));
+    counted.min_by_key(|period| Cost::of(period))
 }
 
 /// Sends a webhook for a new lane and waits until its run has ended, without a query. Returns all transactions so far.
@@ -138,7 +149,7 @@ async fn assert_period(
     for runs in 1.. {
         let transactions = run(host, server, steps).await?;
         let Some(period) = cheapest_period(&transactions[earlier..], marker) else { continue };
-        let cost = Cost::of(period);
+        let cost = Cost::of(&period);
         if cost.is_within(limit) {
             ensure!(cost == limit, "{cost:?} is below {limit:?}, so lower that: {period:#?}");
             break;
