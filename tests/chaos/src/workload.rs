@@ -43,8 +43,8 @@ const DELAY_MS: Range<i64> = 0..3_000;
 const SLEEP_MS: Range<i64> = 0..1_000;
 /// Offset of a request from the due time that it races with.
 const RACE_MS: Range<i64> = -100..100;
-/// A client waits while this many of its effects are outstanding, so that a slow machine can keep up.
-const BACKLOG_MAX: usize = 8;
+/// The default of [`Workload::backlog_max`].
+pub(crate) const BACKLOG_MAX: usize = 8;
 const MESSAGES_PER_TENANT: u64 = 4;
 
 /// The clients of a test.
@@ -56,6 +56,8 @@ pub(crate) struct Workload {
     pub(crate) tenants: &'static [&'static str],
     /// Longest time between a client's operations.
     pub(crate) pause_ms_max: u64,
+    /// A client waits while this many of its effects are outstanding, so that a slow machine can keep up.
+    pub(crate) backlog_max: usize,
     /// See [`Operation::timeout_ms`].
     pub(crate) timeout_ms: i64,
     /// Longest call of [`Feature::LongCall`].
@@ -70,6 +72,7 @@ impl Default for Workload {
             stream_length: u64::MAX,
             tenants: &[TENANT],
             pause_ms_max: PAUSE_MS_MAX,
+            backlog_max: BACKLOG_MAX,
             timeout_ms: TIMEOUT_MS,
             call_ms_max: CALL_MS_MAX,
         }
@@ -81,9 +84,9 @@ impl Workload {
     pub(crate) async fn run(&self, driver: &Driver, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
         let clients = self.clients.iter().enumerate().map(|(index, &(feature, language))| {
             let tenant = if feature.is_canary() { CANARY_TENANT } else { self.tenants[index % self.tenants.len()] };
-            let Self { pause_ms_max, timeout_ms, call_ms_max, .. } = *self;
-            let mut stream =
-                Stream { tenant, pause_ms_max, timeout_ms, call_ms_max, ..Stream::new(driver, language, &mut rng) };
+            let Self { pause_ms_max, backlog_max, timeout_ms, call_ms_max, .. } = *self;
+            let defaults = Stream::new(driver, language, &mut rng);
+            let mut stream = Stream { tenant, pause_ms_max, backlog_max, timeout_ms, call_ms_max, ..defaults };
             async move {
                 for round in (0_u64..).take_while(|_| !stop.is_cancelled()) {
                     let name = format!("{feature:?}-{index}-{round}").to_lowercase();
@@ -103,6 +106,7 @@ pub(crate) struct Stream<'a> {
     language: Language,
     pub(crate) tenant: &'static str,
     pause_ms_max: u64,
+    backlog_max: usize,
     timeout_ms: i64,
     pub(crate) call_ms_max: i64,
     rng: StdRng,
@@ -118,6 +122,7 @@ impl<'a> Stream<'a> {
             language,
             tenant: TENANT,
             pause_ms_max: PAUSE_MS_MAX,
+            backlog_max: BACKLOG_MAX,
             timeout_ms: TIMEOUT_MS,
             call_ms_max: CALL_MS_MAX,
             rng,
@@ -168,7 +173,7 @@ impl<'a> Stream<'a> {
             if !matches!(feature, Feature::Plain | Feature::Coalesced) || seq.is_multiple_of(BURST) {
                 self.pause().await;
             }
-            while !stop.is_cancelled() && self.backlog(&name) >= BACKLOG_MAX {
+            while !stop.is_cancelled() && self.backlog(&name) >= self.backlog_max {
                 self.pause().await;
             }
         }

@@ -17,7 +17,7 @@ use crate::cluster::{HONOURS_KEYS, RETRIES, SETTINGS};
 use crate::history::{FaultKind, Feature, Language};
 use crate::mailer;
 use crate::receiver::{APPLICATION, OPERATIONS};
-use crate::workload::{FEATURES, Workload};
+use crate::workload::{BACKLOG_MAX, FEATURES, Workload};
 
 /// The number of executors of a pack, unless `inbound.workers_per_pack` is set.
 pub(super) const SLOTS_DEFAULT: usize = 64;
@@ -32,6 +32,8 @@ const ROUND_SIZE_MAX: usize = 5;
 
 /// The timeout of most steps. It is longer than an attempt, and shorter than many outages and backoffs.
 const TIMEOUT_MS: i64 = 400;
+/// The longest sync, and the longest call of a guest, on a slow machine.
+const SLOW_MS: u64 = 20;
 
 /// The clients that only a simulation has.
 const FURTHER_FEATURES: [Feature; 7] = {
@@ -122,8 +124,8 @@ impl Scenario {
         };
         let timing = Timing {
             commit_ms_max: one_of(rng, &[0, 1, 3]),
-            sync_ms_max: one_of(rng, &[1, 4, 20]),
-            guest_ms_max: one_of(rng, &[0, 2, 20]),
+            sync_ms_max: one_of(rng, &[1, 4, SLOW_MS]),
+            guest_ms_max: one_of(rng, &[0, 2, SLOW_MS]),
             handoff_ms_max: one_of(rng, &[0, 0, 2]),
             network_ms_max: one_of(rng, &[0, 1, 10]),
             reordering: one_of(rng, &[0.0, 0.1, 0.5]),
@@ -214,7 +216,17 @@ impl Scenario {
     pub(super) fn workload(&self) -> Workload {
         let clients = self.clients.iter().map(|feature| (*feature, Language::Rust)).collect();
         let Self { tenants, pause_ms_max, .. } = *self;
-        Workload { clients, tenants, pause_ms_max, timeout_ms: TIMEOUT_MS, ..Workload::default() }
+        let backlog_max = self.backlog_max();
+        Workload { clients, tenants, pause_ms_max, backlog_max, timeout_ms: TIMEOUT_MS, ..Workload::default() }
+    }
+
+    /// A slow machine that executes one run at a time needs over a minute for the usual backlog, even without a stall.
+    /// The checker would report that, so the clients of such machines wait sooner.
+    fn backlog_max(&self) -> usize {
+        let Limits { slots, drain_budget, .. } = self.limits;
+        let runs_at_once = drain_budget.map_or(slots, |budget| budget.min(slots));
+        let is_slow = self.timing.guest_ms_max.max(self.timing.sync_ms_max) >= SLOW_MS;
+        if is_slow { BACKLOG_MAX.min(2 * (runs_at_once + 1)) } else { BACKLOG_MAX }
     }
 
     /// Returns the host's configuration file.
