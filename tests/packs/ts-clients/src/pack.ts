@@ -83,7 +83,12 @@ export default connector({
     async order(ctx) {
       const { order } = ctx.event.json<{ order: number }>();
       const customer = await stripe.customers.create({ email: "order@example.com", metadata: { order } });
-      const [issues] = await Promise.all([listIssues(), openai.chat.completions.create(prompt(`Order ${order}`))]);
+      // The test's destination has no preset, so a completion that is interrupted would otherwise be held.
+      const repeatable = { fetchOptions: { forebay: { idempotent: true } } };
+      const [issues] = await Promise.all([
+        listIssues(),
+        openai.chat.completions.create(prompt(`Order ${order}`), repeatable),
+      ]);
       await new Promise((resolve) => setTimeout(resolve, 100));
       await stripe.invoiceItems.create({ customer: customer.id, amount: 100, currency: "eur" });
       return new Set(issues.map(({ id }) => id)).size === issues.length;
