@@ -1,5 +1,5 @@
-//! Notifications, in which the host tells the application about changes to runs and connections. They go to the
-//! destination `notifications`, which is the sink.
+//! Notifications, in which the host tells the application about changes to runs and connections. Unless a test has a
+//! receiver of its own, they go to the sink.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,6 +13,8 @@ use crate::operations::doctor::await_finding;
 use crate::support::received;
 
 const SETTINGS: &str = "[notifications]\ndestination = 'notifications'\n";
+/// Names the destination that [`create_app_destination`] creates.
+const APP_SETTINGS: &str = "[notifications]\ndestination = 'app'\n";
 const API_FLOWS: &str = "\n[api]\nflows = ['child']\n";
 
 /// Returns the body of each distinct notification of one type that the sink has received, whatever its reply.
@@ -24,6 +26,13 @@ fn notifications(harness: &Harness, kind: &str) -> Vec<Value> {
 
 async fn await_notifications(harness: &Harness, kind: &str, count: usize) -> anyhow::Result<Vec<Value>> {
     wait::until(kind, async || Ok(notifications(harness, kind)), |found| found.len() >= count).await
+}
+
+/// Creates a destination for the sink that has the default settings.
+async fn create_app_destination(env: &TestEnv) -> anyhow::Result<()> {
+    let url = format!("http://{}/app", env.harness.sink.address());
+    env.api("PUT", "destinations/app", json!({"url": url, "secret": "notifications"})).await?;
+    Ok(())
 }
 
 /// Sends a request that is safe to repeat, to each host in turn until one has accepted it.
@@ -52,7 +61,7 @@ async fn start_run(hosts: &[SocketAddr], tenant: &str, key: &str, ops: Value) ->
 /// If the destination of notifications does not exist, they wait, and a finding says so.
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_wait_for_their_destination_and_ignore_the_state_of_their_tenant() -> anyhow::Result<()> {
-    let env = TestEnv::start_with(API_FLOWS, "[notifications]\ndestination = 'app'\n").await?;
+    let env = TestEnv::start_with(API_FLOWS, APP_SETTINGS).await?;
     let hosts = [env.harness.admin().address];
     await_finding(&env.harness, "notifications", "no such HTTP destination").await?;
     env.api("PATCH", "tenants/acme", json!({})).await?;
@@ -65,8 +74,7 @@ async fn notifications_wait_for_their_destination_and_ignore_the_state_of_their_
     let show = async || Ok(env.try_api("GET", "tenants/acme", Value::Null).await?.status);
     wait::until("the tenant is erased", show, |status| *status == 404).await?;
 
-    let url = format!("http://{}/app", env.harness.sink.address());
-    env.api("PUT", "destinations/app", json!({"url": url, "secret": "notifications"})).await?;
+    create_app_destination(&env).await?;
     for (kind, run, status, cause) in
         [("run.failed", failed, "failed", json!("rejected")), ("run.ended", ended, "succeeded", Value::Null)]
     {
@@ -119,7 +127,7 @@ async fn notifications_of_one_tenant_do_not_wait_for_those_of_another() -> anyho
     })
     .await?;
     let app = destination("app", receiver.address, "in_flight_messages = 1\ndeadline_ms = 30_000");
-    let env = TestEnv::start_with(API_FLOWS, &format!("{app}[notifications]\ndestination = 'app'\n")).await?;
+    let env = TestEnv::start_with(API_FLOWS, &(app + APP_SETTINGS)).await?;
     let admin = env.harness.admin();
     for key in 0..20 {
         start_run(&[admin.address], "other", &key.to_string(), json!([])).await?;
@@ -149,7 +157,7 @@ async fn start_hosts_with_app() -> anyhow::Result<(TestEnv, Receiver)> {
     })
     .await?;
     let settings = destination("crm", crm.address, "credential = 'crm'\nretry_initial_ms = 20\nretry_max_ms = 200");
-    let mut env = TestEnv::prepare(API_FLOWS, &(settings + SETTINGS)).await?;
+    let mut env = TestEnv::prepare(API_FLOWS, &(settings + APP_SETTINGS)).await?;
     env.edit_manifest("\"sink\"", "'crm'")?;
     // Unlike `start_hosts`, this keeps the short leases, for which every kill has to wait.
     let first = &mut env.harness.deployment.host;
@@ -162,6 +170,9 @@ async fn start_hosts_with_app() -> anyhow::Result<(TestEnv, Receiver)> {
     env.harness.restart().await?;
     peer.restart().await?;
     env.peer = Some(peer);
+    // No tenant has enough notifications to open its circuit. With the harness's short backoff, the outage would
+    // therefore ask for thousands of attempts a second, and leave unoptimized hosts no CPU time for their leases.
+    create_app_destination(&env).await?;
     let app = json!({
         "type": "form", "fields": [{"name": "key"}], "check": format!("http://{}/me", crm.address),
         "credential": {"type": "bearer", "token": "{key}"}, "same_account": true,
