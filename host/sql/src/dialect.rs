@@ -7,12 +7,14 @@
 pub enum Engine {
     /// The embedded SQLite database.
     Sqlite,
-    /// A MySQL-compatible server, with the features that the `probe` module found to work.
+    /// A MySQL-compatible server, with what has been found out about it when connecting.
     MySql {
         /// Whether shared row locks block writers.
         shared_locks: bool,
         /// Whether `SKIP LOCKED` locks some rows and skips the others.
         skip_locked: bool,
+        /// Whether `NOW()` reads a cache, as on OceanBase. Its varying lag of up to 10 ms can pass for a clock's jump.
+        caches_time: bool,
     },
     /// PostgreSQL, possibly behind a transaction pooler.
     Postgres,
@@ -20,7 +22,7 @@ pub enum Engine {
 
 impl Engine {
     /// The dialect for TiDB, which is correct on every MySQL-compatible server.
-    pub const MYSQL_BASIC: Self = Engine::MySql { shared_locks: false, skip_locked: false };
+    pub const MYSQL_BASIC: Self = Engine::MySql { shared_locks: false, skip_locked: false, caches_time: false };
 
     /// Returns `true` if other hosts may write to the database.
     pub const fn is_server(self) -> bool {
@@ -30,6 +32,18 @@ impl Engine {
     /// Returns `true` if [`Lock::SkipLocked`] skips rows instead of waiting for them.
     pub const fn skips_locked(self) -> bool {
         matches!(self, Engine::Postgres | Engine::MySql { skip_locked: true, .. })
+    }
+
+    /// Returns the SQL for `{now}`, the database's time in whole milliseconds.
+    pub(crate) const fn now(self) -> &'static str {
+        match self {
+            Engine::Sqlite => "CAST(unixepoch('subsec') * 1000 AS INTEGER)",
+            // `SYSDATE` is unsafe in a binary log of statements, so it is used only where it is needed.
+            Engine::MySql { caches_time: true, .. } => "CAST(UNIX_TIMESTAMP(SYSDATE(3)) * 1000 AS SIGNED)",
+            Engine::MySql { caches_time: false, .. } => "CAST(UNIX_TIMESTAMP(NOW(3)) * 1000 AS SIGNED)",
+            // The subquery is evaluated once, so its result can bound an index scan.
+            Engine::Postgres => "(SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8)",
+        }
     }
 
     /// Selects the variant for this engine when a statement cannot be shared.

@@ -54,9 +54,10 @@ impl Probe<'_> {
         require(self.locks_latest_version().await?, "locking reads return stale data")?;
         Ok(match self.first.engine() {
             // Only the MySQL family has servers that lack these features, or accept them without honouring them.
-            Engine::MySql { shared_locks, skip_locked } => Engine::MySql {
+            Engine::MySql { shared_locks, skip_locked, caches_time } => Engine::MySql {
                 shared_locks: shared_locks && optional(self.blocks_writers(Lock::Share).await)?,
                 skip_locked: skip_locked && optional(self.skips_locked_rows().await)?,
+                caches_time,
             },
             engine @ (Engine::Sqlite | Engine::Postgres) => engine,
         })

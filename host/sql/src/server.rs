@@ -146,7 +146,7 @@ impl Server {
     pub async fn probe(mut self) -> Result<Self, SqlError> {
         // The probes can only turn features off, so they start with all of them. TiDB always uses the basic dialect.
         if self.engine != Engine::Postgres && !self.is_tidb() && !self.primary.url().has_tidb_dialect() {
-            self.engine = Engine::MySql { shared_locks: true, skip_locked: true };
+            self.engine = Engine::MySql { shared_locks: true, skip_locked: true, caches_time: self.is_oceanbase() };
         }
         let connect = || self.connect(Isolation::ReadCommitted);
         let (mut first, mut second) = tokio::try_join!(connect(), connect()).map_err(|error| connect_error(&error))?;

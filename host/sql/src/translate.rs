@@ -44,6 +44,8 @@ enum Piece {
     OtherRows(Template),
     /// A locking clause, and the table that it is restricted to.
     Lock(Lock, Option<String>),
+    /// The database's time.
+    Now,
 }
 
 /// What belongs in a gap of a [`Template`]. `index` is that of a parameter.
@@ -96,6 +98,7 @@ impl Template {
                 Piece::Lock(lock, table) => {
                     execution.lock.unwrap_or(*lock).render(sql, execution.engine, table.as_deref())
                 }
+                Piece::Now => sql.push_str(execution.engine.now()),
             }
         }
     }
@@ -425,6 +428,9 @@ impl Translator<'_> {
             }
             return;
         }
+        if token == "{now}" {
+            return self.output.0.push(Piece::Now);
+        }
         match (token, engine) {
             ("greatest", Engine::Sqlite) => self.text("max"),
             ("least", Engine::Sqlite) => self.text("min"),
@@ -456,12 +462,6 @@ fn placeholder(engine: Engine, name: &str) -> String {
         (("min" | "max", _), _) => engine.select(name, name, ""),
         (("div", _), _) => engine.select("/", "DIV", "/"),
         (("int", _), _) => engine.select("", "", "int4"),
-        (("now", _), _) => engine.select(
-            "CAST(unixepoch('subsec') * 1000 AS INTEGER)",
-            "CAST(UNIX_TIMESTAMP(NOW(3)) * 1000 AS SIGNED)",
-            // The subquery is evaluated once, so its result can bound an index scan.
-            "(SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8)",
-        ),
         _ => {
             let constant = syntax::constant(name).unwrap_or_else(|| panic!("unknown placeholder {name}"));
             // A constant may contain further placeholders. Splitting it at the braces yields text and their names in
@@ -482,7 +482,8 @@ mod tests {
     /// Renders two rows for each engine. A value is shown as its parameter's name and its row.
     fn rendered(text: &str, names: &[&str]) -> String {
         let mut sql = String::new();
-        for engine in [Engine::Sqlite, Engine::MySql { shared_locks: true, skip_locked: true }, Engine::Postgres] {
+        let mysql = Engine::MySql { shared_locks: true, skip_locked: true, caches_time: false };
+        for engine in [Engine::Sqlite, mysql, Engine::Postgres] {
             let execution = Execution { engine, rows: 2, lock: None };
             translate(engine, text, names).render(&mut sql, execution, &mut |sql, gap| match gap {
                 Gap::Value { row, index } => sql.push_str(&format!("${}{row}", names[index])),

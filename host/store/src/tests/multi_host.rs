@@ -312,11 +312,15 @@ async fn only_shared_store_provides_database_time() {
     let shared = start_host(LeaseClock::Database).await;
     assert!(shared.store.uses_database_clock());
     let system = Env::system();
-    let before = system.now();
-    let time = shared.store.database_time().await.unwrap();
-    assert!(time.sent_at <= time.received_at);
-    // The server runs on this machine and shares its clock.
-    assert!((before..=system.now()).contains(&time.now.shown), "{time:?}");
+    // A cached time is right just after it has been refreshed.
+    for _ in 0..100 {
+        let before = system.now();
+        let time = shared.store.database_time().await.unwrap();
+        assert!(time.sent_at <= time.received_at);
+        // The server runs on this machine and shares its clock.
+        let during = before..=system.now();
+        assert!(during.contains(&time.now.shown), "{time:?} is not within {during:?}");
+    }
 }
 
 #[apply(server_engines)]

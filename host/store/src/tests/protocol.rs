@@ -204,11 +204,10 @@ macro_rules! mysql_family {
 #[apply(mysql_family)]
 #[tokio::test]
 async fn probe_enables_optional_locks() {
-    let expected = match Backend::current() {
-        Backend::Tidb => Engine::MYSQL_BASIC,
-        _ => Engine::MySql { shared_locks: true, skip_locked: true },
-    };
-    assert_eq!(start().await.store.read_pool.engine(), expected);
+    let expected = Backend::current() != Backend::Tidb;
+    let engine = start().await.store.read_pool.engine();
+    let Engine::MySql { shared_locks, skip_locked, .. } = engine else { panic!("{engine:?}") };
+    assert_eq!((shared_locks, skip_locked), (expected, expected));
 }
 
 #[apply(forebay_testkit::server_dialects)]
