@@ -1,6 +1,7 @@
 //! Configures and starts the real processes that a chaos test runs against: one host on SQLite, or several on a
 //! database server. If the test injects faults, they reach that server through proxies, which a fault can interrupt.
 
+use std::convert::Infallible;
 use std::fs::DirBuilder;
 use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -194,6 +195,19 @@ impl Cluster {
             serving.with_context(|| format!("host {index} does not serve webhooks"))?;
         }
         Ok(())
+    }
+
+    /// Starts each host again that a fault keeps from starting, as a service manager would. Returns only an error.
+    pub(crate) async fn retry_failed_starts(&self) -> anyhow::Result<Infallible> {
+        loop {
+            for host in &self.hosts {
+                let mut process = host.process.lock().await;
+                if !process.is_running()? {
+                    process.child = host.spawn()?;
+                }
+            }
+            env::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Fails if a host has logged a panic or a corrupt index. Hosts recover from both, so clients may not have noticed.

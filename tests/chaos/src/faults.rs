@@ -184,7 +184,11 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         },
         FaultKind::Switchover => replicas()?.switch_over().await,
         FaultKind::SynchronousFailover => replicas()?.fail_over_synchronously(duration).await,
-        FaultKind::AsynchronousFailover => replicas()?.fail_over_asynchronously(run, duration).await,
+        FaultKind::AsynchronousFailover => tokio::select! {
+            evidence = replicas()?.fail_over_asynchronously(run, duration) => evidence,
+            // It needs the hosts before the round ends, and other faults may restart them while there is no primary.
+            Err(error) = run.cluster.retry_failed_starts() => Err(error),
+        },
         FaultKind::WriterLoss | FaultKind::NodeLoss => replicas()?.lose_node(fault.kind).await,
         kind => bail!("only the simulation injects {kind:?}"),
     }
