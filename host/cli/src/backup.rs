@@ -62,8 +62,11 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), CliError> {
-    if file == Path::new("-") || file.to_string_lossy().ends_with('/') {
+    if file == Path::new("-") || file.to_string_lossy().ends_with('/') || file.is_dir() {
         return Err(CliError::Usage("pass the name of a new file, not `-` or a directory".to_owned()));
+    }
+    if let Some(directory) = file.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        require_directory(directory, "create it, or correct the path")?;
     }
     let Backup { bytes, missing_blobs } =
         forebay_store::backup(embedded(&store)?, &file, Env::system().now(), report).await?;
@@ -94,10 +97,13 @@ pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArgum
         let text = format!("recorded the restore; start the hosts\n{}", format_rewinds(&rewinds));
         return Ok(print_as(store.json, &json!({ "rewinds": rewinds }), &text)?);
     };
+    let data = embedded(&store)?;
+    // Otherwise a mistyped path would get a new store, and the host would go on with its old one.
+    require_directory(data, "correct --data, or on a new machine create it, with the host's user as its owner")?;
     // The derived directories contain the host's indexes of pending messages, which are valid only for the old
     // database.
     let (Restored { replaced, missing_blobs }, rewinds) =
-        forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, after, &env, report).await?;
+        forebay_store::restore(&file, data, &DERIVED_DIRECTORIES, after, &env, report).await?;
     if missing_blobs > 0 {
         eprintln!(
             "warning: neither {blobs} nor the data directory has {missing_blobs} of the backup's blobs. If \
@@ -107,7 +113,11 @@ pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArgum
         );
     }
     let replaced = replaced.as_deref().map(Path::to_string_lossy);
-    let mut text = format!("restored {}; start the host with the original secrets directory\n", file.display());
+    let mut text = format!(
+        "restored {} into {}; start the host with the original secrets directory\n",
+        file.display(),
+        data.display()
+    );
     if let Some(replaced) = &replaced {
         let _ = writeln!(text, "the old store is in {replaced}; delete it when you no longer need it");
     }
@@ -124,6 +134,14 @@ fn embedded(store: &StoreArguments) -> Result<&Path, CliError> {
         return Err(CliError::Usage(message.to_owned()));
     }
     Ok(&store.data)
+}
+
+fn require_directory(path: &Path, remedy: &str) -> Result<(), CliError> {
+    // Any other error, such as a lack of permission, is reported by the operation that meets it.
+    if path.is_file() || path.try_exists().is_ok_and(|exists| !exists) {
+        return Err(CliError::Usage(format!("{} is not a directory: {remedy}", path.display())));
+    }
+    Ok(())
 }
 
 fn report(progress: CopyProgress) {

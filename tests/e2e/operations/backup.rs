@@ -82,6 +82,7 @@ async fn backup_under_load_is_consistent() -> anyhow::Result<()> {
     assert_eq!((report["bytes"].as_u64(), metadata.permissions().mode() & 0o777), (Some(metadata.len()), 0o600));
     assert!(scalar(&backup, COUNT_EVENTS).await? >= 20);
 
+    fs::create_dir(&copy)?;
     let report = forebay("restore", &copy, &backup).await?;
     assert_eq!([&report["replaced"], &report["missing_blobs"]], [&Value::Null, &json!(0)]);
     let repairs = run(Command::new(paths::binary()).args(["migrate", "--json", "--data"]).arg(&copy)).await?;
@@ -138,6 +139,12 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
     assert_refused("backup", harness.deployment.path(), &backup, "no store found").await;
     assert_refused("restore", &data, &backup, "locked by another process").await;
     harness.kill().await?;
+
+    let mistyped = harness.deployment.path().join("dat");
+    assert_refused("restore", &mistyped, &backup, "dat is not a directory: correct --data").await;
+    assert_refused("backup", &data, &mistyped.join("backup"), "dat is not a directory: create it").await;
+    assert_refused("backup", &data, harness.deployment.path(), "not `-` or a directory").await;
+    assert!(!mistyped.exists());
 
     let (bad, bytes) = (harness.deployment.path().join("bad"), fs::read(&backup)?);
     assert_refused("restore", &data, &bad, "No such file").await;
