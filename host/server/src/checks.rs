@@ -2,7 +2,7 @@
 //!
 //! | Selection | Adds | Used by |
 //! |---|---|---|
-//! | [`configuration`] | the environment, and the files that the configuration names | `forebay config --check` |
+//! | [`configuration`] | the environment, and the configured files and addresses | `forebay config --check` |
 //! | `startup` | the descriptor limit, and signs of a lost database | [`App::start`](crate::App::start) |
 //! | [`doctor`] | packs, secrets, directories, the database, its key and the object store | `forebay doctor` |
 //!
@@ -12,6 +12,7 @@
 
 pub(super) mod repeated;
 
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,9 +23,10 @@ use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::url::Host;
 use forebay_platform::env::Env;
 use forebay_platform::listener::Certificate;
-use forebay_platform::outbound;
+use forebay_platform::outbound::{self, SsrfGuard};
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, Secrets};
 use forebay_publisher::blobs::{self, OBJECTS_CHECK};
 use forebay_publisher::destinations;
@@ -45,12 +47,13 @@ const SAMPLE_BLOBS: u32 = 1_000;
 /// Highest `attempts_max` for which the doctor adds up the waits.
 const ATTEMPTS_SUMMED_MAX: u32 = 1_000;
 
-/// Checks the environment, the database URL and the files that the configuration names. Returns only problems.
+/// Checks the environment, and the files and addresses that the configuration names. Returns only problems.
 pub fn configuration(config: &Config) -> Vec<Finding> {
     let mut findings: Vec<_> = config.warnings.iter().map(|text| Finding::warning("configuration", text)).collect();
     findings.extend(telemetry::traces::check().err().map(|error| Finding::failure("environment", error)));
     findings.extend(options::shared_database(config).err());
     findings.extend(token::load(config).err());
+    findings.extend(check_addresses(config));
     findings.extend(check_ca_file(config));
     findings.extend(load_certificates(config).into_iter().filter_map(Result::err));
     findings.extend(check_object_directory(config));
@@ -189,6 +192,28 @@ fn load_certificate(
 fn invalid_path(name: &str, config: &Config, key: &str, reason: &str) -> Finding {
     Finding::critical(name, config.describe_problem(key, reason))
         .with_remedy("fix the path, or grant the host's user access")
+}
+
+/// Warns of the configured destinations that the address guard refuses, as far as that is certain without DNS.
+fn check_addresses(config: &Config) -> Vec<Finding> {
+    // Loading has rejected invalid networks.
+    let Ok(guard) = SsrfGuard::new(&config.publish.allow_networks, &[]) else { return Vec::new() };
+    let check = |address| guard.check(SocketAddr::new(address, 0));
+    let warnings = config.destinations.values().filter_map(|destination| {
+        let url =
+            destination.http().map(|target| target.url.clone()).or_else(|| destination.sql()?.url.parse().ok())?;
+        let verdict = match Host::from_url(&url).ok()? {
+            Host::Address(address) => check(address),
+            // A proxy may resolve the name by itself.
+            Host::Name(name) if name == "localhost" && config.proxy.is_none() => {
+                check(Ipv6Addr::LOCALHOST.into()).or(check(Ipv4Addr::LOCALHOST.into()))
+            }
+            Host::Name(_) => Ok(()),
+        };
+        let reason = format!("cannot be reached: {}", verdict.err()?);
+        Some(config.describe_problem(&format!("destinations.{}.url", destination.name), &reason))
+    });
+    warnings.map(|text| Finding::warning("configuration", text)).collect()
 }
 
 fn check_ca_file(config: &Config) -> Option<Finding> {

@@ -56,6 +56,31 @@ fn details<'f>(findings: &'f [Finding], name: &str) -> Vec<(Severity, &'f str)> 
     matching.map(|finding| (finding.severity, finding.detail.as_str())).collect()
 }
 
+#[test]
+fn warns_of_destinations_that_the_address_guard_refuses() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (url, networks, is_refused) in [
+        ("http://127.0.0.1:9000", "", true),
+        ("http://LocalHost:9000/hooks", "", true),
+        ("https://[fd00::1]", "'10.0.0.0/8'", true),
+        ("postgres://app@10.0.0.5/shop", "", true),
+        ("postgres://app@10.0.0.5/shop", "'10.0.0.0/8'", false),
+        ("http://localhost:9000", "'127.0.0.1/32'", false),
+        ("https://crm.example", "", false),
+    ] {
+        let text = format!("publish.allow_networks = [{networks}]\ndestinations.crm.url = '{url}'");
+        std::fs::write(&file, text).unwrap();
+        let config = Config::load(&forebay_config::Sources { file: Some(file.path()), ..Default::default() }).unwrap();
+        let findings = configuration(&config);
+        let warnings = details(&findings, "configuration");
+        assert_eq!(warnings.len(), usize::from(is_refused), "{url}: {findings:?}");
+        for (severity, text) in warnings {
+            assert_eq!(severity, Severity::Warning);
+            assert!(text.contains("line 2: `destinations.crm.url`") && text.contains("allow_networks"), "{text}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn startup_and_doctor_warn_that_nothing_reports_failed_runs() {
     let directory = tempfile::tempdir().unwrap();
