@@ -22,6 +22,8 @@ use super::output::print;
 
 /// Environment variable that holds the admin token.
 const TOKEN_ENV_VAR: &str = "FOREBAY_ADMIN_TOKEN";
+/// How messages name the setting that holds the admin API's URL.
+const ADMIN_URL: &str = "--admin or FOREBAY_ADMIN_URL";
 /// Default request timeout.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for requests that load, compile or run packs. They may first wait five minutes for another such request.
@@ -94,12 +96,12 @@ impl Client {
     /// Creates a client for the admin API at `admin`.
     pub(super) fn with_url(admin: &Uri, ca_file: Option<&Path>) -> Result<Self, CliError> {
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (admin.scheme_str(), admin.authority()) else {
-            return Err(CliError::Usage(
-                "--admin must be an http or https URL, such as http://127.0.0.1:8081".to_owned(),
-            ));
+            let message = format!("{ADMIN_URL} must be an http or https URL, such as http://127.0.0.1:8081");
+            return Err(CliError::Usage(message));
         };
         if admin.to_string().contains('@') {
-            return Err(CliError::Usage(format!("--admin must not contain a user or a password: set {TOKEN_ENV_VAR}")));
+            let message = format!("{ADMIN_URL} must not contain a user or a password: set {TOKEN_ENV_VAR}");
+            return Err(CliError::Usage(message));
         }
         let roots = ca_file.map(read_ca_file).transpose()?;
         let token = match std::env::var(TOKEN_ENV_VAR) {
@@ -345,6 +347,11 @@ impl ApiResponse {
 pub(super) fn api_error(status: StatusCode, body: &[u8]) -> CliError {
     let text = match serde_json::from_slice::<ErrorBody>(body) {
         Ok(response) if response.error.code == "unprocessable" => return CliError::Usage(response.error.message),
+        // These are the answers of intake, which is easily mistaken for the admin API.
+        Ok(response) if matches!(&*response.error.code, "no_route" | "method_not_allowed") => {
+            let message = response.error.message;
+            return CliError::Failed(format!("{message} Check that {ADMIN_URL} names the host's admin listener."));
+        }
         Ok(response) => response.error.message,
         Err(_) => format!("the host returned {status}"),
     };

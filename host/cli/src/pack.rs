@@ -12,6 +12,7 @@ mod settings;
 mod test;
 mod unit_tests;
 
+use std::path::Path;
 use std::str::FromStr;
 
 use clap::Subcommand;
@@ -124,8 +125,20 @@ impl FromStr for GenerationName {
 }
 
 /// Reads a pack file into memory.
-fn read_file(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
+fn read_file(file: &Path) -> Result<Vec<u8>, CliError> {
+    refuse_directory(file)?;
     read_pack_file(file).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))
+}
+
+/// Fails if a pack's sources are named in place of its file.
+fn refuse_directory(file: &Path) -> Result<(), CliError> {
+    if !file.is_dir() {
+        return Ok(());
+    }
+    let directory = file.display();
+    Err(CliError::Usage(format!(
+        "{directory} is a directory: name a pack file, or build one with `forebay pack build {directory}`"
+    )))
 }
 
 /// Formats a destination with what its pack declares, as in `crm (url https://crm.example/; timeout 60000 ms)`.

@@ -8,7 +8,7 @@ use clap::Args;
 use forebay_api as api;
 use forebay_core::model::time::CLOCK_TOLERANCE;
 
-use super::client::{Client, HostArguments};
+use super::client::{ApiResponse, Client, HostArguments};
 use super::doctor::format_table;
 use super::exit::CliError;
 
@@ -57,9 +57,18 @@ pub(super) async fn run(
     let response = match (held, acknowledge) {
         // Without a change to make, the report is read from the host's statistics.
         (None, None) if !resume_tokens => client.get("/api/v1/stats").await?.field("rewinds")?,
-        _ => client.patch("/api/v1/rewinds", &api::RewindsUpdate { held, acknowledge, resume_tokens }).await?,
+        _ => update(&client, &api::RewindsUpdate { held, acknowledge, resume_tokens }).await?,
     };
     response.print(&host, |rewinds: api::Rewinds| format_rewinds(&rewinds))
+}
+
+async fn update(client: &Client, request: &api::RewindsUpdate) -> Result<ApiResponse, CliError> {
+    match (client.patch("/api/v1/rewinds", request).await, request.acknowledge) {
+        (Err(CliError::NotFound(_)), Some(number)) => Err(CliError::NotFound(format!(
+            "there is no rewind {number}, so nothing has changed: `forebay rewind` shows the numbers"
+        ))),
+        (result, _) => result,
+    }
 }
 
 /// Formats the findings, after what an operator must know before following their advice.
@@ -71,7 +80,8 @@ pub(super) fn format_rewinds(rewinds: &api::Rewinds) -> String {
     let is_open = rewinds.open().next().is_some();
     let caution = if is_open || rewinds.restored.is_some() { CAUTION } else { "" };
     let margin = format!(
-        "\nThe interval ends {} s after the rewind was noticed, because a sender's clock may be ahead.\n\
+        "\nThe interval begins before the last surviving commit, because a request may then have been on its way.\n\
+         Both ends allow for a sender's clock that is off by {} s.\n\
          `--until` is the time of noticing, since later runs have lost nothing.\n",
         CLOCK_TOLERANCE.as_secs()
     );

@@ -157,8 +157,8 @@ impl ResourceCache {
         // A tenant from the configuration file would come back once its resource is erased.
         if self.tenants().is_configured(tenant) {
             return Err(TenantError::Conflict(format!(
-                "tenant `{tenant}` is in the configuration: run `forebay tenant set {tenant} --state suspended`, remove it \
-                 from `tenants`, restart all hosts, and delete it then"
+                "tenant `{tenant}` is in the configuration: run `forebay tenant set {tenant} --state suspended`, set \
+                 `tenants` to a list without it, restart all hosts, and delete it then"
             )));
         }
         self.update(&key(tenant), |entry| delete_operation(tenant, entry, author)).await

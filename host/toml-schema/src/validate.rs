@@ -79,19 +79,26 @@ fn select_variant<'s>(schema: &'s Value, path: &str, value: &Value, report: &mut
         }
     }
     if matching.is_empty() {
-        report.reject(path, describe_mismatch(schema, value));
+        report.reject(path, describe_mismatch(schema, path, value));
     }
     matching.pop()
 }
 
-/// Says which values `schema` accepts, and suggests the choice that `value` may be a misspelling of.
-fn describe_mismatch(schema: &Value, value: &Value) -> String {
+/// Says which values `schema` accepts, and suggests what `value` may have been meant to be.
+fn describe_mismatch(schema: &Value, path: &str, value: &Value) -> String {
     let choices = choices(schema);
     let mut expected: Vec<_> = variants(schema).into_iter().map(|variant| describe(variant, &choices)).collect();
     expected.sort();
     expected.dedup();
-    let suggestion = value.as_str().and_then(|text| closest(text, &choices));
-    let hint = suggestion.map(|choice| format!("; did you mean `{choice}`?")).unwrap_or_default();
+    let hint = match value {
+        Value::String(text) => closest(text, &choices).map(|choice| format!("; did you mean `{choice}`?")),
+        // A table's header cannot name an element of an array.
+        Value::Object(_) if lists_tables(schema) && !path.contains('[') => {
+            Some(format!("; begin each with `[[{path}]]`"))
+        }
+        _ => None,
+    };
+    let hint = hint.unwrap_or_default();
     // The two values of a boolean join the list of alternatives.
     let booleans = if expected.pop_if(|last| last == BOOLEAN).is_some() { &["true", "false"][..] } else { &[] };
     let forms = Vec::from_iter(booleans.iter().copied().chain(expected.iter().map(String::as_str)));
@@ -118,6 +125,10 @@ fn accepts(schema: &Value, value: &Value) -> bool {
         ("object", Value::Object(table)) => within("minProperties", "maxProperties", table.len() as u64),
         _ => false,
     }
+}
+
+fn lists_tables(schema: &Value) -> bool {
+    variants(schema).into_iter().flat_map(|list| variants(&list["items"])).any(|item| item["type"] == "object")
 }
 
 fn describe(schema: &Value, choices: &[&str]) -> String {

@@ -170,6 +170,26 @@ async fn exit_codes_match_error_kind() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn common_mistakes_name_their_cause() -> anyhow::Result<()> {
+    let harness = Harness::start(&["github"]).await?;
+    let intake = format!("http://{}", harness.deployment.host.intake);
+    let directory = harness.deployment.path().to_str().expect("path is not UTF-8");
+    for (args, code, cause) in [
+        (&["routes", "--admin", &intake][..], 1, "the host's admin listener"),
+        (&["tenant", "create", "acme", "--admin", &intake], 1, "the host's admin listener"),
+        (&["routes", "--admin", "127.0.0.1:8081"], 2, "--admin or FOREBAY_ADMIN_URL"),
+        (&["pack", "install", directory], 2, "`forebay pack build "),
+        (&["pack", "preview", directory], 2, "`forebay pack build "),
+        (&["rewind", "--release", "--acknowledge", "7"], 3, "there is no rewind 7, so nothing has changed"),
+    ] {
+        let output = forebay(&harness, args);
+        let error = String::from_utf8(output.stderr)?;
+        assert!(output.status.code() == Some(code) && error.contains(cause), "{args:?}: {}, {error}", output.status);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unknown_config_key_suggests_closest_match() -> anyhow::Result<()> {
     let harness = Harness::prepare(&["github"], "").await?;
     let file = harness.deployment.path().join("wrong.toml");

@@ -9,7 +9,7 @@ use forebay_builder::{BuildChecks, PackBuildOptions, build_pack};
 use forebay_wasm::{PackReport, check_pack_file};
 use serde::Serialize;
 
-use super::format_destination;
+use super::{format_destination, refuse_directory};
 use crate::exit::CliError;
 use crate::output::{format_fields, join_any, optional, print, print_as};
 
@@ -101,12 +101,7 @@ pub(super) fn build(args: &BuildArguments) -> Result<(), CliError> {
 pub(super) async fn check(args: &CheckArguments) -> Result<(), CliError> {
     // Clap allows the file to be missing only with `--schema`.
     let Some(file) = &args.file else { return Ok(print(&format!("{:#}\n", *forebay_wasm::MANIFEST_SCHEMA))?) };
-    if file.is_dir() {
-        let directory = file.display();
-        return Err(CliError::Usage(format!(
-            "{directory} is a directory: name a pack file, or build and check one with `forebay pack build {directory}`"
-        )));
-    }
+    refuse_directory(file)?;
     let report =
         check_pack_file(file).await.map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
     print_report(Report::new(&report, file.display().to_string()), args.json)

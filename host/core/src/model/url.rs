@@ -193,7 +193,8 @@ pub fn port_or_default(url: &Uri) -> Result<u16, UrlError> {
 ///
 /// Fails unless `text` is an HTTP or HTTPS URL with a valid host and port, and without user information or a fragment.
 pub fn parse(text: &str) -> Result<Uri, UrlError> {
-    let url: Uri = text.parse().map_err(|_| UrlError::Malformed)?;
+    let url: Uri =
+        text.parse().map_err(|_| if text.contains("://") { UrlError::Malformed } else { UrlError::Scheme })?;
     if !matches!(url.scheme_str(), Some("http" | "https")) {
         return Err(UrlError::Scheme);
     }
@@ -715,6 +716,8 @@ mod tests {
     fn invalid_urls_report_the_reason() {
         for (url, error) in [
             ("hooks.example.com", UrlError::Scheme),
+            ("hooks.example.com/v1", UrlError::Scheme),
+            ("localhost:9000/hooks", UrlError::Scheme),
             ("ftp://hooks.example.com/", UrlError::Scheme),
             ("https://user:topsecret@example.com/", UrlError::UserInfo),
             ("https://example.com/#x", UrlError::Fragment),

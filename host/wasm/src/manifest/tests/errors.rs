@@ -5,6 +5,18 @@ use expect_test::expect;
 use super::*;
 
 #[test]
+fn table_in_place_of_a_list_suggests_double_brackets() {
+    assert_rejected(
+        &MINIMAL.replace("[[routes]]", "[routes]"),
+        expect!["pack.toml line 4: `routes` must be an array of at most 64 entries; begin each with `[[routes]]`"],
+    );
+    for (table, hint) in [("[destinations.crm]", Some("begin each with `[[destinations]]`")), ("[flows]", None)] {
+        let error = parse_manifest(&format!("{MINIMAL}{table}")).unwrap_err().to_string();
+        assert_eq!(error.split_once("; ").map(|(_, hint)| hint), hint, "{error}");
+    }
+}
+
+#[test]
 fn reports_several_problems_at_once() {
     assert_route_rejected(
         "verify = 'hmac'\nsource_key = {}\nkeep_headers = [1]\nresponse = 2.5",
