@@ -399,41 +399,40 @@ async fn waiting_runs_hold_no_executor_and_leave_room_for_another_tenant() -> an
         .map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
+async fn journals_are_the_same_in_every_mode_and_language() -> anyhow::Result<()> {
+    let mut env = TestEnv::prepare("[settings]\nvalue = ''", "").await?;
+    env.harness.deployment.host.packs.push(paths::pack("ts-scripted"));
+    let packs = [("scripted", "ordered"), ("ts-scripted", "ts-ordered")];
+    let mut reference = None;
+    for mode in [Residency::Always, Residency::Never, Residency::Random] {
+        mode.apply(&mut env.harness.deployment.host);
+        env.harness.restart().await?;
+        for &(pack, route) in &packs {
+            let fixed = format!("{mode:?}");
+            let cases = cases(&fixed);
+            let journals = try_join_all(cases.iter().map(|case| case.journals(&env, (pack, route), &fixed))).await?;
+            assert_eq!(&journals, reference.get_or_insert_with(|| journals.clone()), "{pack}, {mode:?}");
+
+            let replays = env.resumptions(pack, "replay").await?;
+            let others = env.resumptions(pack, "response").await? + env.resumptions(pack, "claim").await?;
+            match mode {
+                // Only a requested retry needs a replay.
+                Residency::Always => assert!(replays <= 2.0 && others > 0.0, "{replays}, {others}"),
+                Residency::Never => assert!(replays > 2.0 && others == 0.0, "{replays}, {others}"),
+                Residency::Random => assert!(replays > 0.0 && others > 0.0, "{replays}, {others}"),
+            }
+            env.harness.settle().await?;
+            env.requests.lock().clear();
+        }
+        env.harness.kill().await?;
+    }
+    Ok(())
+}
+
 mod smoke {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs node"]
-    async fn journals_are_the_same_in_every_mode_and_language() -> anyhow::Result<()> {
-        let mut env = TestEnv::prepare("[settings]\nvalue = ''", "").await?;
-        env.harness.deployment.host.packs.push(paths::pack("ts-scripted"));
-        let packs = [("scripted", "ordered"), ("ts-scripted", "ts-ordered")];
-        let mut reference = None;
-        for mode in [Residency::Always, Residency::Never, Residency::Random] {
-            mode.apply(&mut env.harness.deployment.host);
-            env.harness.restart().await?;
-            for &(pack, route) in &packs {
-                let fixed = format!("{mode:?}");
-                let cases = cases(&fixed);
-                let journals =
-                    try_join_all(cases.iter().map(|case| case.journals(&env, (pack, route), &fixed))).await?;
-                assert_eq!(&journals, reference.get_or_insert_with(|| journals.clone()), "{pack}, {mode:?}");
-
-                let replays = env.resumptions(pack, "replay").await?;
-                let others = env.resumptions(pack, "response").await? + env.resumptions(pack, "claim").await?;
-                match mode {
-                    // Only a requested retry needs a replay.
-                    Residency::Always => assert!(replays <= 2.0 && others > 0.0, "{replays}, {others}"),
-                    Residency::Never => assert!(replays > 2.0 && others == 0.0, "{replays}, {others}"),
-                    Residency::Random => assert!(replays > 0.0 && others > 0.0, "{replays}, {others}"),
-                }
-                env.harness.settle().await?;
-                env.requests.lock().clear();
-            }
-            env.harness.kill().await?;
-        }
-        Ok(())
-    }
 
     /// Rate limits and circuits apply to a step as they do to a message.
     #[tokio::test(flavor = "multi_thread")]

@@ -120,19 +120,15 @@ async fn every_command_refuses_the_schema_of_another_build() -> anyhow::Result<(
     Ok(())
 }
 
-mod smoke {
-    use super::*;
-
-    forebay_testkit::on_backends! {
-        // A host opens the database of an earlier release, and finishes its runs and messages as that release would
-        // have. It repeats no finished step, keeps idempotency keys, recognizes duplicates, and can use the stored
-        // tokens, secrets and credentials. It keeps connections, parked events, schedules, records and notifications,
-        // and applies no SQL write again that has a receipt or a spent business key.
-        [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-        #[tokio::test(flavor = "multi_thread")]
-        async fn database_is_opened_and_finished() -> anyhow::Result<()> {
-            finish_databases(Backend::current().product()).await
-        }
+forebay_testkit::on_backends! {
+    // A host opens the database of an earlier release, and finishes its runs and messages as that release would
+    // have. It repeats no finished step, keeps idempotency keys, recognizes duplicates, and can use the stored
+    // tokens, secrets and credentials. It keeps connections, parked events, schedules, records and notifications,
+    // and applies no SQL write again that has a receipt or a spent business key.
+    [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn database_is_opened_and_finished() -> anyhow::Result<()> {
+        finish_databases(Backend::current().product()).await
     }
 }
 

@@ -173,13 +173,9 @@ async fn one_run_claims_a_record(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-mod smoke {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs node"]
-    async fn typescript_code_decides() -> anyhow::Result<()> {
-        let mut host = Host::start_typescript().await?;
-        check_each_rule(&mut host).await
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
+async fn typescript_code_decides() -> anyhow::Result<()> {
+    let mut host = Host::start_typescript().await?;
+    check_each_rule(&mut host).await
 }
